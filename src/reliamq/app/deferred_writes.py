@@ -53,7 +53,7 @@ class DeferredWrites:
         return handler
 
     def _wrap(self, kind: type, function: Callable[..., Any]) -> Callable[..., Any]:
-        from reliamq.database.uncommitted import recording_writes, unsaved_objects_in
+        from reliamq.database.fence.uncommitted import recording_writes, unsaved_objects_in
 
         @contextmanager
         def checking() -> Iterator[None]:

@@ -155,7 +155,7 @@ class Lifecycle(Declarations):
 
     def _register_connector(self, settings: Settings) -> None:
         if self._session_factories and (url := settings.database) is not None:
-            from reliamq.database.connectors import connect_like
+            from reliamq.database.connecting.connectors import connect_like
 
             setup = TransactionSetup(factories=self._session_factories, database=url)
             connect_like(url, partial(setup.engine_for, url, is_async=True))

@@ -10,7 +10,7 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from reliamq.database.faults import has_code, is_retriable
 from reliamq.database.fence.dbapi import NO_SUCH_SAVEPOINT
-from reliamq.database.stale_plans import is_stale_plan
+from reliamq.database.safeguards.stale_plans import is_stale_plan
 
 __all__ = ["is_conflict"]
 

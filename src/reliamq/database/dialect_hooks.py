@@ -19,8 +19,8 @@ from sqlalchemy import Dialect, Pool
 __all__ = ["CommitHooks", "commit_hooks", "copy_for_savepoints", "rollback_hooks", "wrap_method"]
 
 SingleOwnerMethod: TypeAlias = Literal[
-    "do_ping",  # pinging.py
-    "do_rollback_to_savepoint",  # direct.py
+    "do_ping",  # safeguards/pinging.py
+    "do_rollback_to_savepoint",  # inserts/direct.py
     "_set_connection_characteristics",  # sqlalchemy_internals.py
     "connect",  # of a pool; elastic_pool.py
 ]
@@ -34,8 +34,8 @@ class CommitHooks:
 
     Attributes:
         fence: First, raises an error if this is a handler's own commit (fence/sessions.py).
-        pooler: Second, commits a changed session behind a pooler, and returns True if it did (session_engines.py).
-        replication: Last, surrounds the driver's commit to detect a cancelled wait for a standby (replication.py).
+        pooler: Second, commits a changed session behind a pooler, and returns True if it did (sessions/engines.py).
+        replication: Last, wraps the commit to detect a cancelled wait for a standby (safeguards/replication.py).
     """
 
     def __init__(self, default: Callable[[Any], None]) -> None:
@@ -61,8 +61,8 @@ class RollbackHooks:
     """Replaces `do_rollback`. Each hook receives the pooled connection, and returns True if nothing is left to do.
 
     Attributes:
-        pooler: First, closes a changed session behind a pooler (session_engines.py).
-        direct_inserts: Second, skips an idle psycopg connection, or forgets its prepared statements (direct.py).
+        pooler: First, closes a changed session behind a pooler (sessions/engines.py).
+        direct_inserts: Second, skips an idle psycopg connection or forgets its prepared statements (inserts/direct.py).
     """
 
     def __init__(self, default: Callable[[Any], None]) -> None:

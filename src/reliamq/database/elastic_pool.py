@@ -18,9 +18,9 @@ from sqlalchemy import Engine, QueuePool, event
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
+from reliamq.database.connecting.server_limit import WAIT_SECONDS, log_wait, retry_while_full
 from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.native.blocking import run_blocking, sleep_blocking
-from reliamq.database.server_limit import WAIT_SECONDS, log_wait, retry_while_full
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, prefer_open_entries, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue

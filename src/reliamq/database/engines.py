@@ -12,14 +12,14 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.asyncpg_commits import note_asyncpg_errors
-from reliamq.database.connecting import configure_connect, detect_lost_servers
-from reliamq.database.direct import allow_direct_inserts
-from reliamq.database.pinging import set_ping_policy
-from reliamq.database.replication import check_every_commit
+from reliamq.database.connecting.servers import configure_connect, detect_lost_servers
+from reliamq.database.inserts.direct import allow_direct_inserts
+from reliamq.database.safeguards.pinging import set_ping_policy
+from reliamq.database.safeguards.replication import check_every_commit
+from reliamq.database.safeguards.stale_plans import expire_after_migrations
 from reliamq.database.sqlalchemy_internals import wrap_isolation_errors
-from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
-from reliamq.database.stale_plans import expire_after_migrations
-from reliamq.database.threaded import ConnectionThreads
+from reliamq.database.sqlite.configuration import BUSY_SECONDS, wait_for_writers
+from reliamq.database.sqlite.threaded import ConnectionThreads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
 from reliamq.spi import MissingExtra

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.engines import open_background_engine, open_engine
-from reliamq.database.sqlite import is_in_memory
+from reliamq.database.sqlite.configuration import is_in_memory
 from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import keep_until_it_ends
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
 
 __all__ = ["split_statements"]
 

@@ -1,7 +1,7 @@
 """All of reliamq's uses of SQLAlchemy's private and undocumented names.
 
-None has a public equivalent. `has_listeners` and `raise_as_statement_error` make `reliamq.database.direct` possible,
-and the others are needed for correctness. `pyproject.toml` has an upper bound on SQLAlchemy for them, and
+None has a public equivalent. `has_listeners` and `raise_as_statement_error` make `reliamq.database.inserts.direct`
+possible, and the others are needed for correctness. `pyproject.toml` has an upper bound on SQLAlchemy for them, and
 `tests/core/database/test_private_names.py` fails if one of them disappears.
 """
 

@@ -21,9 +21,9 @@ from typing import Any
 from asgiref.sync import ThreadSensitiveContext
 from django.db import Error, close_old_connections, connections, reset_queries, transaction
 
-from reliamq.database.connecting import REFUSES_WRITES
+from reliamq.database.connecting.postgresql import SESSION_SETTINGS, failover_options
+from reliamq.database.connecting.servers import REFUSES_WRITES
 from reliamq.database.faults import codes_of
-from reliamq.database.postgresql import SESSION_SETTINGS, failover_options
 from reliamq.django.reuse import enable_reuse, keep_for_reuse
 from reliamq.django.session_state import changed_connections, is_behind_pooler, report_replacement, watch_connection
 from reliamq.django.tenant_switching import AttemptTenants

@@ -7,8 +7,8 @@ from typing import Any
 
 from sqlalchemy import URL
 
-from reliamq.database.credentials import provide_url
-from reliamq.database.mysql import SSL_MODES
+from reliamq.database.connecting.credentials import provide_url
+from reliamq.database.connecting.mysql import SSL_MODES
 from reliamq.database.urls import KEEPS_SESSIONS, parse_keeps_sessions
 from reliamq.spi.arguments import need
 

@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app import MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
 from reliamq.database import open_engine
 from reliamq.database.fence.dbapi import CommitFence
-from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
+from reliamq.database.safeguards.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import (
     discard_connection,
     follow_primary,

@@ -9,7 +9,7 @@ from typing import Any
 from django.db import Error, connections
 from django.db.backends.signals import connection_created
 
-from reliamq.database.connecting import OTHER_PROCESS
+from reliamq.database.connecting.servers import OTHER_PROCESS
 from reliamq.database.session_state import SessionState
 from reliamq.database.session_state.tracking import ChangeLog
 from reliamq.django.database_url import proxy_keeps_sessions

@@ -10,7 +10,7 @@ nevertheless (S5). Each detector keeps its reference in another place, so none c
 | `checkpoints.outboxes` | an older outbox, such as a tenant's | memory, and the main database | `relay` |
 | `commits` | a lost commit, however recent | memory | `worker` |
 | `canaries` | an older inbox, in any service | the publisher's database | continuous reconciliation |
-| `reliamq.database.restores` | an unfinished restore on PostgreSQL | the expected primary keys | the stores |
+| `reliamq.database.schema.restores` | an unfinished restore on PostgreSQL | the expected primary keys | the stores |
 
 The first three have their own tasks, so that they never wait behind housekeeping. They log a loss of a database through
 `reporting`, and record it for `recent_losses`, which holds back saga timeouts. A lost canary withdraws the results of

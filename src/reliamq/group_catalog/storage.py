@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.sqlite import missing_file
+from reliamq.database.sqlite.configuration import missing_file
 from reliamq.runtime.tasks import gather_results
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases

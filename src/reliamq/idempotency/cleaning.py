@@ -33,7 +33,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL, now_seconds, permanent_errors
-from reliamq.database.planner import unindexed, use_indexes
+from reliamq.database.safeguards.planner import unindexed, use_indexes
 from reliamq.idempotency.renewals import renewed_expiry
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import describe_duration

@@ -18,8 +18,8 @@ from reliamq.database.fence.loan import ENDED_EARLY, LIFT_FENCE, SET_FENCE, Loan
 from reliamq.database.native import NativeSource, NativeTransaction
 from reliamq.database.native.sql import literal, quoted
 from reliamq.database.native.transaction import Preparable
-from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
-from reliamq.database.stale_plans import is_stale_plan
+from reliamq.database.safeguards.replication import SHOW_WARNINGS, UnreplicatedCommit
+from reliamq.database.safeguards.stale_plans import is_stale_plan
 from reliamq.handlers import DeadLetter
 from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.drivers import ID_DISAPPEARED, POOL_EXHAUSTED

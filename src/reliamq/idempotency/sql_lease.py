@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds
-from reliamq.database.replication import touched
+from reliamq.database.safeguards.replication import touched
 from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.renewals import renew_id
 from reliamq.idempotency.tables import key_of, lease as leases, next_token, placed

@@ -14,11 +14,11 @@ from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL
 from reliamq.database.conflicts import is_conflict
-from reliamq.database.direct import insert_directly
 from reliamq.database.faults import InvalidCredentials, is_integrity_error
 from reliamq.database.fence.sessions import SessionFence, fence_of
-from reliamq.database.planner import SET_INDEX_SCANS
-from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
+from reliamq.database.inserts.direct import insert_directly
+from reliamq.database.safeguards.planner import SET_INDEX_SCANS
+from reliamq.database.safeguards.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
 from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.database.sessions.connections import is_application_engine, is_on_same_database
 from reliamq.database.sessions.factory import SessionFactory, select_factory

@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 
 from reliamq.database import now_seconds
-from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.database.safeguards.replication import SHOW_WARNINGS, touched
 from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts

@@ -72,7 +72,7 @@ async def _read_pauses(specs: Sequence[TopicSpec], databases: Databases) -> Mapp
     if databases.settings.database is None:
         return {}
 
-    from reliamq.database.sqlite import missing_file  # these load SQLAlchemy
+    from reliamq.database.sqlite.configuration import missing_file  # these load SQLAlchemy
     from reliamq.stores.lock_table.pauses import SqlPauses
 
     engine = await databases.main_engine("pausing a group")

@@ -28,9 +28,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, class_mapper, object_session, scoped_session
 
 from reliamq.database import has_table
-from reliamq.database.direct import insert_directly
 from reliamq.database.driver_connections import refuse_autocommit, require_transactional_connection
-from reliamq.database.environment_mark import check_engine_once
+from reliamq.database.inserts.direct import insert_directly
+from reliamq.database.schema.environment_mark import check_engine_once
 from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, duplicate_error, ignore_duplicates_on, is_duplicate

@@ -21,7 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
-from reliamq.database.planner import INDEX_SCAN_SETTINGS, unindexed
+from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS, unindexed
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.key_locks import lock_free_keys, lock_number

@@ -22,8 +22,8 @@ from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from reliamq.database.driver_connections import dialect_of, drivers_of, require_transaction
-from reliamq.database.environment_mark import MarkQuery
 from reliamq.database.fence.loan import loan_of
+from reliamq.database.schema.environment_mark import MarkQuery
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate, may_have_skipped
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position

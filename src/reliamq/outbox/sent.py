@@ -21,7 +21,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
-from reliamq.database.planner import unindexed, use_indexes
+from reliamq.database.safeguards.planner import unindexed, use_indexes
 from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.positions import Removal, by_position, position_filters
 from reliamq.outbox.table import OutboxTables, SentMessage, describe_missing_retention

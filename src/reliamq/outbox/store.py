@@ -20,7 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
-from reliamq.database.replication import touched
+from reliamq.database.safeguards.replication import touched
 from reliamq.outbox.admission import may_expire_rows, require_admission
 from reliamq.outbox.autocommit import Executor, reader_of
 from reliamq.outbox.claims import claims_on

@@ -17,9 +17,9 @@ from math import ceil, floor
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.connecting.server_limit import ADVICE, SPARE_CONNECTIONS, is_server_full
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.database.pools import shared_engines
-from reliamq.database.server_limit import ADVICE, SPARE_CONNECTIONS, is_server_full
 from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_database_error
 from reliamq.runtime.fair_limiter import FairLimiter

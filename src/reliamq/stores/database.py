@@ -17,9 +17,9 @@ from reliamq.database import create_alone, create_missing_tables, lasting_faults
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.database.pools import IdleTimer
-from reliamq.database.session_engines import isolate_sessions
 from reliamq.database.session_state.hooks import SetupFailed
-from reliamq.database.sqlite import is_in_memory
+from reliamq.database.sessions.engines import isolate_sessions
+from reliamq.database.sqlite.configuration import is_in_memory
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted

@@ -10,12 +10,12 @@ from functools import partial
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from reliamq.database.connecting.server_limit import WAIT_SECONDS
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.engines import DEFAULT_POOL_SIZE, open_engine
-from reliamq.database.idle_transactions import end_idle_transactions
-from reliamq.database.planner import always_use_indexes
 from reliamq.database.pools import IdleTimer
-from reliamq.database.server_limit import WAIT_SECONDS
+from reliamq.database.safeguards.idle_transactions import end_idle_transactions
+from reliamq.database.safeguards.planner import always_use_indexes
 from reliamq.idempotency import SqlLeaseStore
 from reliamq.runtime.fair_limiter import FairLimiter
 from reliamq.settings import Settings

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, permanent_errors
 from reliamq.database.conflicts import is_conflict
-from reliamq.database.restores import require_restored
+from reliamq.database.schema.restores import require_restored
 from reliamq.idempotency.versions import retry_if
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings

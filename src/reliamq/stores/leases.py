@@ -70,9 +70,9 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
         async with lease_server(settings, settings.leases).lock() as lock:
             yield lock
     elif settings.database is not None:
-        from reliamq.database.idle_transactions import end_idle_transactions
-        from reliamq.database.planner import always_use_indexes
         from reliamq.database.pools import open_shrinking_engine
+        from reliamq.database.safeguards.idle_transactions import end_idle_transactions
+        from reliamq.database.safeguards.planner import always_use_indexes
         from reliamq.stores.lock_table.locks import SqlLock
 
         async with open_shrinking_engine(settings.database) as engine:

@@ -30,8 +30,8 @@ async def open_rate_limit_store(
         yield None
         return
 
-    from reliamq.database.idle_transactions import end_idle_transactions
     from reliamq.database.pools import open_shrinking_engine
+    from reliamq.database.safeguards.idle_transactions import end_idle_transactions
     from reliamq.stores.lock_table.rate_limits import SqlRateLimitStore
 
     # A separate engine, because handlers' transactions may hold every connection of theirs

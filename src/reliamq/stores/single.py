@@ -44,7 +44,7 @@ class SingleDatabase(Databases):
 
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
         if self.has_outbox:
-            from reliamq.database.server_limit import retry_while_full
+            from reliamq.database.connecting.server_limit import retry_while_full
 
             await retry_while_full(create_tables)
 
@@ -80,7 +80,7 @@ class SingleDatabase(Databases):
 
     async def open_outbox(self, tenant: str | None) -> SqlOutboxStore:
         from reliamq.database import MYSQL
-        from reliamq.database.idle_transactions import end_idle_transactions
+        from reliamq.database.safeguards.idle_transactions import end_idle_transactions
 
         engine = await self.engine(tenant)
         if engine.dialect.name in MYSQL:  # on PostgreSQL, the outbox sets a timeout for each transaction

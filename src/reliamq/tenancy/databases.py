@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency
 from reliamq.database import has_table, open_engine
-from reliamq.database.server_limit import retry_while_full
+from reliamq.database.connecting.server_limit import retry_while_full
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.environment import WrongEnvironment
 from reliamq.runtime.errors import summarize_error

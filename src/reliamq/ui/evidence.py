@@ -9,7 +9,7 @@ from pydantic import ConfigDict, Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Internals, Reliamq, databases_of
-from reliamq.database.restores import RestoreInProgress
+from reliamq.database.schema.restores import RestoreInProgress
 from reliamq.history.lookup.dashboard import answer_search
 from reliamq.history.reconciliation.losses import read_last_loss
 from reliamq.history.storage.remote.protocol import (

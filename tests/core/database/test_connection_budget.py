@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant
 from reliamq.database import open_engine
-from reliamq.database.server_limit import SPARE_CONNECTIONS, is_server_full
+from reliamq.database.connecting.server_limit import SPARE_CONNECTIONS, is_server_full
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from tests.support.outbox import running

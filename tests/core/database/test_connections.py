@@ -69,7 +69,7 @@ async def test_a_list_of_hosts_follows_the_primary(pair: Pair) -> None:
 async def test_a_host_that_does_not_answer_is_skipped(
     server: PostgresqlServer, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.database.postgresql.SECONDS_PER_HOST", 2)
+    monkeypatch.setattr("reliamq.database.connecting.postgresql.SECONDS_PER_HOST", 2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hosts = f"127.0.0.1:{silent.getsockname()[1]},127.0.0.1:{server.port}"
         async with open_engine(f"postgresql+{driver}://postgres@{hosts}/postgres") as engine:

@@ -57,7 +57,7 @@ with psycopg.connect(sys.argv[1]) as connection:
     ids=["waiting", "errors", "dumping"],
 )
 async def test_inserts_fall_back_if_an_undocumented_name_has_changed(postgresql_url, monkeypatch, name, replacement):
-    monkeypatch.setattr(f"reliamq.database.{name}", replacement)
+    monkeypatch.setattr(f"reliamq.database.inserts.{name}", replacement)
 
     async with open_engine(postgresql_url) as engine:
         await idempotency.create_tables_async(engine)

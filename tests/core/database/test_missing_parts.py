@@ -58,7 +58,7 @@ async def test_a_connection_to_a_read_only_server_is_discarded(
     request: pytest.FixtureRequest, tmp_path: Path, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failover, the old primary may still respond as a standby."""
-    monkeypatch.setattr("reliamq.database.connecting.NEW_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.database.connecting.servers.NEW_SECONDS", 0.0)
     async with open_engine(database_url(request, driver, tmp_path)) as engine:
         async with engine.begin() as connection:
             await connection.exec_driver_sql("CREATE TABLE numbers (number INTEGER)")

@@ -111,7 +111,7 @@ async def test_a_tenants_pool_does_not_reconnect_under_load(postgresql_url):
 
 @pytest.fixture
 def has_waited(caplog, monkeypatch):
-    monkeypatch.setattr("reliamq.database.server_limit._throttle", LogThrottle())
+    monkeypatch.setattr("reliamq.database.connecting.server_limit._throttle", LogThrottle())
     return lambda: "waiting for a database connection" in caplog.text and "too many connections" in caplog.text
 
 
@@ -205,7 +205,7 @@ async def test_a_refused_connection_does_not_hide_an_open_one(limited_url, set_l
 
 
 async def test_a_transaction_fails_with_the_servers_reason_after_the_wait(limited_url, set_limit, monkeypatch):
-    monkeypatch.setattr("reliamq.database.server_limit.WAIT_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.database.connecting.server_limit.WAIT_SECONDS", 0.1)
 
     async with new_app(limited_url) as app:
         await set_limit(0)

@@ -12,7 +12,8 @@ import pytest
 from sqlalchemy import Connection, Engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import MYSQL as MYSQL_DIALECTS, pinging
+from reliamq.database import MYSQL as MYSQL_DIALECTS
+from reliamq.database.safeguards import pinging
 from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql

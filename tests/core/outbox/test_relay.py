@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from reliamq import ConfigurationError
 from reliamq.backends import open_backend
 from reliamq.database import now_seconds, open_engine
-from reliamq.database.planner import INDEX_SCAN_SETTINGS
+from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease, columns_of
 from reliamq.outbox.topic_backoff import TopicBackoff

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 
 from reliamq import ConfigurationError, Reliamq, Settings, Tenant
 from reliamq.database import open_engine
-from reliamq.database.connecting import IS_BEHIND_POOLER, configure_connect
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER, configure_connect
 from reliamq.outbox.wakeup.listener import is_listening, listening
 from reliamq.settings import DEFAULT_TABLES
 from tests.core.native.conftest import Order, add

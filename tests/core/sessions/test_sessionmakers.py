@@ -91,7 +91,7 @@ async def test_a_saga_runs_in_the_applications_session(shop):
 @pytest.mark.parametrize("driver", ["asyncpg", *full("psycopg")])
 @pytest.mark.parametrize("kind", ["async"])
 async def test_a_cloud_connector_serves_handlers_and_the_relay(shop, driver, monkeypatch):
-    monkeypatch.setattr("reliamq.database.connectors._engines", {})
+    monkeypatch.setattr("reliamq.database.connecting.connectors._engines", {})
     address = shop.url.replace(f"+{driver}", "")
     connect = asyncpg.connect if driver == "asyncpg" else psycopg.AsyncConnection.connect
 

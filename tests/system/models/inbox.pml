@@ -6,10 +6,10 @@
  * primary can restart, and the standby can be promoted. README.md in this folder explains the notation.
  *
  * Sources:
- *   src/reliamq/idempotency/inbox.py              TransactionGuard.transact, _begin, _commit
- *   src/reliamq/idempotency/sqlalchemy_driver.py  SessionTransaction.begin, commit, find_commit, confirm_replication
- *   src/reliamq/database/replication.py           replicated_commit, touched
- *   src/reliamq/django/guard.py                   _AtomicTransaction.commit, _note_commit, confirm_replication
+ *   src/reliamq/idempotency/inbox.py                TransactionGuard.transact, _begin, _commit
+ *   src/reliamq/idempotency/sqlalchemy_driver.py    SessionTransaction.begin, commit, find_commit, confirm_replication
+ *   src/reliamq/database/safeguards/replication.py  replicated_commit, touched
+ *   src/reliamq/django/guard.py                     _AtomicTransaction.commit, _note_commit, confirm_replication
  *
  * Properties:
  *   applied_once  No message has more than one effect (I1, I2).

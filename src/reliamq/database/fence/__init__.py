@@ -7,7 +7,8 @@ the transaction that it can intercept, and detects the others. `reliamq.idempote
     statements.py                     recognizes SQL text that ends a transaction
     ├─ dbapi.py                       the fence of a DB-API connection, enforced by the client
     │  ├─ sessions.py                 applies it to a SQLAlchemy session
-    │  │  └─ second_sessions.py       watches further sessions that the handler opens
+    │  │  ├─ second_sessions.py       watches further sessions that the handler opens
+    │  │  └─ uncommitted.py           finds the writes that are left for other code to commit
     │  └─ reliamq/django/fence.py     applies it to Django's `atomic()`
     └─ loan.py                        the fence of a native connection, also enforced by the server
        ├─ lent_asyncpg.py             applies it to asyncpg

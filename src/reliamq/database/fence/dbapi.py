@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from reliamq.database.faults import IDLE, has_code, status_of
 from reliamq.database.fence.statements import ends_transaction
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
 from reliamq.spi import ProcessedId, TransactionRequired
 
 __all__ = ["GONE", "MUST_NOT_END", "CommitFence", "allow_driver_commit", "refuse_driver_commit"]

@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection
 
-from reliamq.database.connecting import POSTGRESQL_DRIVERS
+from reliamq.database.connecting.servers import POSTGRESQL_DRIVERS
 from reliamq.database.dialect_hooks import commit_hooks
 from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of, has_failed
 from reliamq.database.fence.dbapi import GONE, MUST_NOT_END, CommitFence, allow_driver_commit, refuse_driver_commit
@@ -25,7 +25,7 @@ from reliamq.database.fence.second_sessions import (
     note_connection,
 )
 from reliamq.database.fence.statements import may_write
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
 from reliamq.spi import ProcessedId, TransactionRequired
 
 __all__ = ["SessionFence", "exclusive_fence", "fence_of"]

@@ -7,7 +7,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from reliamq.database.scanner import split_statements
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
 
 __all__ = ["ends_transaction", "may_write"]
 

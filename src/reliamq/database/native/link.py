@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from reliamq.database.fence.loan import Loan
-from reliamq.database.replication import CancelledWait
+from reliamq.database.safeguards.replication import CancelledWait
 from reliamq.database.session_state import SessionState
 
 __all__ = ["ROLLBACK_SECONDS", "Link"]

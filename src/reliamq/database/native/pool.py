@@ -20,15 +20,15 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import IS_BEHIND_POOLER
-from reliamq.database.credentials import has_provider
+from reliamq.database.connecting.credentials import has_provider
+from reliamq.database.connecting.server_limit import log_wait, retry_while_full
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.database.engines import open_engine, open_sync_engine
 from reliamq.database.native.blocking import run_blocking, sleep_blocking
 from reliamq.database.native.link import Link
-from reliamq.database.server_limit import log_wait, retry_while_full
+from reliamq.database.safeguards.stale_plans import PoolExpiry
 from reliamq.database.session_state.hooks import Hooks, run_hooks
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
-from reliamq.database.stale_plans import PoolExpiry
 from reliamq.database.urls import parse_url, read_url, shown
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
 from reliamq.spi import ConfigurationError

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
-from reliamq.database.connecting import NEW_SECONDS, REFUSES_WRITES
+from reliamq.database.connecting.servers import NEW_SECONDS, REFUSES_WRITES
 from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of
 from reliamq.database.fence.loan import ENDED_EARLY, GONE, Loan
 from reliamq.database.native.link import Link
 from reliamq.database.native.pool import NativePool
 from reliamq.database.native.sql import quoted, schemas_in
-from reliamq.database.replication import UnreplicatedCommit
+from reliamq.database.safeguards.replication import UnreplicatedCommit
 from reliamq.database.session_state.tracking import COMMIT_AND_HOLD
 from reliamq.spi import TransactionRequired
 

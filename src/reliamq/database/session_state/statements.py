@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 
 from reliamq.database.scanner import split_statements
-from reliamq.database.sqlite import OWN_STATEMENT
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
+from reliamq.database.sqlite.configuration import OWN_STATEMENT
 
 __all__ = ["find_session_change"]
 

@@ -1,6 +1,7 @@
 """The SQLAlchemy sessions that reliamq opens for handlers and transaction blocks.
 
 checked.py, owned.py      the default classes
+engines.py                sets up and replaces the connections of their engines
 factory.py                creates sessions from the application's sessionmaker or session class
 ├─ managed.py             adds reliamq's rules to the application's class
 │  └─ savepoints.py       turns `commit()` and `rollback()` into operations on a savepoint

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy.orm import Session
 
 from reliamq.database.faults import has_failed
-from reliamq.database.rollbacks import was_rolled_back
+from reliamq.database.safeguards.rollbacks import was_rolled_back
 from reliamq.spi import TransactionRequired
 
 __all__ = ["CheckedSession"]

@@ -11,16 +11,16 @@ from weakref import WeakSet
 from sqlalchemy import URL, Connection, Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from reliamq.database.connecting import POSTGRESQL_DRIVERS, announced_process, enable_keepalive, info_of
+from reliamq.database.connecting.postgresql import SESSION_SETTINGS
+from reliamq.database.connecting.servers import POSTGRESQL_DRIVERS, announced_process, enable_keepalive, info_of
 from reliamq.database.driver_connections import require_transactional_connection
 from reliamq.database.fence.second_sessions import SECOND_CONNECTION
 from reliamq.database.fence.sessions import exclusive_fence
 from reliamq.database.fence.statements import may_write
-from reliamq.database.postgresql import SESSION_SETTINGS
-from reliamq.database.replication import check_every_commit, checks_every_commit
-from reliamq.database.session_engines import STATE, protect_pooler, replace_if_changed
+from reliamq.database.safeguards.replication import check_every_commit, checks_every_commit
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
-from reliamq.database.sqlite import handler_connection
+from reliamq.database.sessions.engines import STATE, protect_pooler, replace_if_changed
+from reliamq.database.sqlite.configuration import handler_connection
 from reliamq.spi import TransactionRequired
 
 __all__ = [

@@ -14,9 +14,9 @@ from sqlalchemy import Connection, Engine, Table, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.driver_connections import require_transactional_connection
-from reliamq.database.names import full_name
-from reliamq.database.sqlite import READING, is_in_memory
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.names import full_name
+from reliamq.database.schema.tables import MYSQL
+from reliamq.database.sqlite.configuration import READING, is_in_memory
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError, TransactionRequired
 

@@ -49,7 +49,7 @@ class EnvironmentGuard:
         if settings.database is None:
             return
 
-        from reliamq.database.server_limit import retry_while_full
+        from reliamq.database.connecting.server_limit import retry_while_full
 
         with otel.quiet():
             async with self._app.maintenance.databases() as databases:

@@ -85,7 +85,7 @@ async def read_service(databases: Databases, *, may_write: bool = True) -> Servi
 
 async def read_service_from(engine: AsyncEngine, settings: Settings, may_write: bool) -> Service:
     """Combine a random number, which a copy of the database shares, with the location, which it rarely does."""
-    from reliamq.database.sqlite import missing_file
+    from reliamq.database.sqlite.configuration import missing_file
     from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
     from reliamq.stores.lock_table.location import DatabaseLocation
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
-from reliamq.database.sqlite import missing_file
+from reliamq.database.sqlite.configuration import missing_file
 from reliamq.group_catalog.storage import COPIES, TENANT_TIMEOUT_SECONDS
 from reliamq.runtime.tasks import gather_results
 from reliamq.stores import Databases

@@ -9,7 +9,7 @@ from sqlalchemy import BindParameter, TextClause, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database.sqlite import missing_file
+from reliamq.database.sqlite.configuration import missing_file
 from reliamq.parts.rules import Audit, Rule
 from reliamq.settings import DEFAULT_TABLES, TableSettings, masked
 from reliamq.spi import BrokerUnavailable, Durability, Finding, Severity

@@ -10,8 +10,8 @@ from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindpa
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import lacks_table, now_seconds, permanent_errors
-from reliamq.database.planner import use_indexes
-from reliamq.database.restores import require_restored
+from reliamq.database.safeguards.planner import use_indexes
+from reliamq.database.schema.restores import require_restored
 from reliamq.history.storage.sources import Source
 from reliamq.history.storage.store import StoredEvent
 from reliamq.idempotency.tables import lease, placed, processed

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.database.restores import RestoreInProgress
+from reliamq.database.schema.restores import RestoreInProgress
 from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.storage.sources import MissingFile, RemoteSource, Source
 from reliamq.history.storage.sql_store import SqlStore

@@ -10,7 +10,7 @@ from sqlalchemy import delete, update
 from reliamq import idempotency
 from reliamq.app import Reliamq, databases_of
 from reliamq.database import permanent_errors
-from reliamq.database.restores import RestoreInProgress, require_restored
+from reliamq.database.schema.restores import RestoreInProgress, require_restored
 from reliamq.history.storage.sources import require_file
 from reliamq.operations.environments.activity import existing_tables, require_unused
 from reliamq.operations.environments.marking import database_marks, environment_of

@@ -13,9 +13,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING
-from reliamq.database.connecting import IS_BEHIND_POOLER, leads_to_proxy
-from reliamq.database.pinging import is_relay_checkout
-from reliamq.database.replication import UnreplicatedCommit, replicated_commit
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER, leads_to_proxy
+from reliamq.database.safeguards.pinging import is_relay_checkout
+from reliamq.database.safeguards.replication import UnreplicatedCommit, replicated_commit
 from reliamq.database.sqlalchemy_internals import run_in_greenlet
 from reliamq.outbox.autocommit.drivers import Query, Translator, fetch
 from reliamq.outbox.autocommit.settings import APPLY_SESSION_SETTINGS, RESTORE, restore_settings, restoring

@@ -1,4 +1,4 @@
-"""The server settings that the statements need: READ COMMITTED, and those of `reliamq.database.planner`.
+"""The server settings that the statements need: READ COMMITTED, and those of `reliamq.database.safeguards.planner`.
 
 A statement cannot apply these to itself, because it is planned before it runs.
 
@@ -16,8 +16,8 @@ from typing import Any
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.pinging import is_relay_checkout
-from reliamq.database.planner import INDEX_SCAN_SETTINGS
+from reliamq.database.safeguards.pinging import is_relay_checkout
+from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS
 from reliamq.outbox.transaction_settings import IDLE_TIMEOUT
 
 __all__ = ["APPLY_SESSION_SETTINGS", "RESTORE", "TRANSACTION_SETTINGS", "restore_settings", "restoring"]

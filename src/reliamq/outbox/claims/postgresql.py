@@ -26,7 +26,7 @@ from sqlalchemy import (
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
-from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.database.safeguards.replication import SHOW_WARNINGS, touched
 from reliamq.outbox.autocommit import Autocommit, AutocommitConnection, Executor
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,

@@ -9,8 +9,8 @@ from functools import partial
 from sqlalchemy import func, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database.planner import use_indexes
-from reliamq.database.restores import RestoreInProgress, require_restored
+from reliamq.database.safeguards.planner import use_indexes
+from reliamq.database.schema.restores import RestoreInProgress, require_restored
 from reliamq.outbox.admission import NotAdmitted
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.sequence.dialects import advance_sequence, block_producers

@@ -9,7 +9,7 @@ import zlib
 
 from sqlalchemy import URL
 
-from reliamq.database.server_limit import SPARE_CONNECTIONS
+from reliamq.database.connecting.server_limit import SPARE_CONNECTIONS
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import RelaySettings, TableSettings
 

@@ -15,7 +15,7 @@ from math import inf
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.outbox.autocommit import Autocommit
 from reliamq.outbox.wakeup.channel import channel_of
 from reliamq.outbox.wakeup.local import Wakeup

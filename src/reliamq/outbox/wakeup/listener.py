@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import open_engine
-from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.database.urls import parse_url
 from reliamq.outbox.wakeup.channel import HAS_SPARE_CONNECTIONS, LISTENER_NAME, NO_SPARE_CONNECTIONS, channel_of
 from reliamq.outbox.wakeup.local import wake_local_relays

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from reliamq.database import open_sync_engine
-from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.outbox.wakeup.channel import HAS_LISTENER, HAS_SPARE_CONNECTIONS, NO_SPARE_CONNECTIONS, channel_of
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error

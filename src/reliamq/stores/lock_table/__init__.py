@@ -17,8 +17,8 @@ Released versions read each kind of row from this table, so the meaning of a col
 | `location` | `reliamq-location` | 0 | the digest of the server in use | when that changed, or 0 |
 | | `reliamq-sequence` | the outbox's high watermark | | 0 |
 
-Two modules in lower layers are exceptions: `reliamq.database.environment_mark` reads the environment for producers, and
-`reliamq.outbox.sequence.high_watermark` keeps the last row.
+Two modules in lower layers are exceptions: `reliamq.database.schema.environment_mark` reads the environment for
+producers, and `reliamq.outbox.sequence.high_watermark` keeps the last row.
 
 All of them go through `access`. Every module except `checkpoint_state` loads SQLAlchemy.
 """

@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table
-from reliamq.database.restores import RestoreInProgress, require_restored
+from reliamq.database.schema.restores import RestoreInProgress, require_restored
 from reliamq.database.urls import shown
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict

@@ -9,8 +9,8 @@ from sqlalchemy import URL, delete, select
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
-from reliamq.database.environment_mark import MARK_ROW, check_engine_once, has_passed, read_mark
-from reliamq.database.sqlite import missing_file
+from reliamq.database.schema.environment_mark import MARK_ROW, check_engine_once, has_passed, read_mark
+from reliamq.database.sqlite.configuration import missing_file
 from reliamq.database.urls import shown
 from reliamq.runtime.environment import require_environment
 from reliamq.settings import Settings

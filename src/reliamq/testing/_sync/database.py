@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from reliamq.database import MYSQL, open_sync_engine
-from reliamq.database.sqlite import is_in_memory
+from reliamq.database.sqlite.configuration import is_in_memory
 from reliamq.outbox.table import OutboxMessage
 from reliamq.spi import ConfigurationError
 from reliamq.testing._sync.shared import SharedConnection

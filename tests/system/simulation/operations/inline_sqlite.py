@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy.sql import ClauseElement
 from sqlalchemy.util import LRUCache
 
-from reliamq.database.sqlite import BUSY_SECONDS
+from reliamq.database.sqlite.configuration import BUSY_SECONDS
 from reliamq.parts._write_lock import WriteLock
 
 COMMIT_SECONDS = 0.002
@@ -28,7 +28,7 @@ def run_sqlite_inline(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(aiosqlite.core, "SimpleQueue", _InlineQueue)
     patch.setattr(aiosqlite.Connection, "_execute", _execute)
     patch.setattr(WriteLock, "request", lambda *_: None)
-    patch.setattr("reliamq.database.sqlite._set_pragma", lambda *_: None)  # switches busy timeouts and fsync
+    patch.setattr("reliamq.database.sqlite.configuration._set_pragma", lambda *_: None)  # busy timeouts and fsync
     patch.setattr(ClauseElement, "_compile_w_cache", _compile_once)
 
 

@@ -11,7 +11,7 @@ from sqlalchemy import ColumnElement, Select, false, func, literal_column, selec
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL, READING, full_name, now_seconds, permanent_errors
-from reliamq.database.sqlite import missing_file
+from reliamq.database.sqlite.configuration import missing_file
 from reliamq.deployment.state.checks.rows import saga_instances
 from reliamq.group_catalog.storage import read_revision
 from reliamq.idempotency.tables import lease, placed, processed

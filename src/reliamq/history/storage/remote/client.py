@@ -12,7 +12,7 @@ from typing import TypeVar
 import anyio
 from pydantic import TypeAdapter
 
-from reliamq.database.restores import RestoreInProgress
+from reliamq.database.schema.restores import RestoreInProgress
 from reliamq.history.storage.remote.protocol import MAX_REQUEST_BYTES, EvidenceAnswer, PlainQuery, Query
 from reliamq.history.storage.store import ServiceError, ServiceUnavailable
 from reliamq.parts.tls import placeholder_ssl_context

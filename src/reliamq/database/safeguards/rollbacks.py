@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, RootTransaction, event
 from sqlalchemy.engine import ExceptionContext
 
 from reliamq.database.faults import LOCK_TIMEOUT_CODES, codes_of
-from reliamq.database.tables import MYSQL
+from reliamq.database.schema.tables import MYSQL
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session

@@ -8,8 +8,8 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import IS_BEHIND_POOLER, execute_text
-from reliamq.database.tables import MYSQL
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER, execute_text
+from reliamq.database.schema.tables import MYSQL
 
 __all__ = ["end_idle_transactions"]
 

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, Insert, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from reliamq.database.connecting import driver_of, info_of
+from reliamq.database.connecting.servers import driver_of, info_of
 from reliamq.database.dialect_hooks import rollback_hooks, wrap_method
 from reliamq.database.faults import IDLE
 from reliamq.database.sqlalchemy_internals import has_listeners, raise_as_statement_error
@@ -47,7 +47,7 @@ def allow_direct_inserts(engine: Engine) -> None:
             return
 
         try:
-            from reliamq.database.psycopg_inserts import PsycopgInserts
+            from reliamq.database.inserts.psycopg_inserts import PsycopgInserts
 
             entry.info[INSERTS] = PsycopgInserts(driver)
         except Exception as error:  # only speed depends on it

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, event, literal_column
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import IS_BEHIND_POOLER, execute_text
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER, execute_text
 
 __all__ = ["INDEX_SCAN_SETTINGS", "SET_INDEX_SCANS", "always_use_indexes", "unindexed", "use_indexes"]
 

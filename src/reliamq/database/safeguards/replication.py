@@ -13,7 +13,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Engine, Integer, literal_column
 
-from reliamq.database.connecting import driver_of
+from reliamq.database.connecting.servers import driver_of
 from reliamq.database.dialect_hooks import CommitHooks, commit_hooks
 
 __all__ = [

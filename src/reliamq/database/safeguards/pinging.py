@@ -18,9 +18,9 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Engine, event
 
-from reliamq.database.connecting import driver_of
+from reliamq.database.connecting.postgresql import asyncpg_stream
+from reliamq.database.connecting.servers import driver_of
 from reliamq.database.dialect_hooks import wrap_method
-from reliamq.database.postgresql import asyncpg_stream
 
 __all__ = ["is_relay_checkout", "set_ping_policy"]
 

@@ -19,11 +19,11 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.asyncpg_commits import connection_class
-from reliamq.database.connectors import has_connector, open_with_connector
-from reliamq.database.credentials import current_url, has_provider, login_options, source_of
+from reliamq.database.connecting.connectors import has_connector, open_with_connector
+from reliamq.database.connecting.credentials import current_url, has_provider, login_options, source_of
+from reliamq.database.connecting.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
+from reliamq.database.connecting.postgresql import SESSION_SETTINGS, asyncpg_stream, connect_to_postgresql
 from reliamq.database.faults import InvalidCredentials, codes_of, is_rejected_login
-from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
-from reliamq.database.postgresql import SESSION_SETTINGS, asyncpg_stream, connect_to_postgresql
 from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import keeps_sessions, shown
 from reliamq.parts.credentials import Credentials, CredentialSource, RejectedLogin

@@ -1,4 +1,4 @@
-"""Executes INSERT statements on one connection of psycopg. `reliamq.database.direct` decides when."""
+"""Executes INSERT statements on one connection of psycopg. `reliamq.database.inserts.direct` decides when."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 from sqlalchemy import Insert
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 
-from reliamq.database import pipelining
+from reliamq.database.inserts import pipelining
 from reliamq.database.sqlalchemy_internals import await_in_listener
 
 __all__ = ["PsycopgInserts"]

@@ -16,7 +16,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import CONNECTED_AT, info_of
+from reliamq.database.connecting.servers import CONNECTED_AT, info_of
 from reliamq.database.faults import codes_of, has_code
 from reliamq.parts.connecting import causes_of
 

@@ -9,15 +9,15 @@ from sqlalchemy import Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.asyncpg_commits import stop_deferring
-from reliamq.database.connecting import IS_BEHIND_POOLER, driver_of, execute_text, info_of
+from reliamq.database.connecting.servers import IS_BEHIND_POOLER, driver_of, execute_text, info_of
 from reliamq.database.dialect_hooks import commit_hooks, rollback_hooks
 from reliamq.database.faults import IDLE
 from reliamq.database.native.blocking import run_blocking
-from reliamq.database.replication import replicated_commit
+from reliamq.database.safeguards.replication import replicated_commit
 from reliamq.database.session_state.hooks import Hooks, run_hooks
 from reliamq.database.session_state.tracking import COMMIT_AND_HOLD, ChangeLog, SessionState
 from reliamq.database.sqlalchemy_internals import empty_entry
-from reliamq.database.sqlite import is_in_memory
+from reliamq.database.sqlite.configuration import is_in_memory
 
 __all__ = ["STATE", "isolate_sessions", "protect_pooler", "replace_if_changed"]
 

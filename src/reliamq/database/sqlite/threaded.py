@@ -24,7 +24,7 @@ import anyio
 from sqlalchemy import QueuePool
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import driver_of
+from reliamq.database.connecting.servers import driver_of
 from reliamq.parts.closing import start_whole
 
 __all__ = ["ConnectionThreads"]

@@ -12,7 +12,7 @@ from sqlalchemy import URL, Connection, Engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.faults import is_busy
-from reliamq.database.sqlite_queue import BEGIN_WRITING, QueueingConnection
+from reliamq.database.sqlite.write_queue import BEGIN_WRITING, QueueingConnection
 
 __all__ = [
     "BUSY_SECONDS",

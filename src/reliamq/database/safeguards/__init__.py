@@ -1,0 +1,1 @@
+"""Hooks that protect transactions from a server's behavior, such as stale plans and unreplicated commits."""
