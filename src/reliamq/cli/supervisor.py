@@ -17,7 +17,7 @@ from types import FrameType
 from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.backoff import RestartDelay
 
-__all__ = ["Slot", "Supervisor", "describe_exit", "worker_program"]
+__all__ = ["SupervisedChild", "Supervisor", "describe_exit", "worker_program"]
 
 POLL_SECONDS = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
@@ -26,8 +26,8 @@ worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default
 """The Python arguments that start a worker. The Django command replaces them, to run workers through `manage.py`."""
 
 
-class Slot:
-    """The place of one child process. When the process exits, a new one fills the slot.
+class SupervisedChild:
+    """One supervised program. When its process exits, a new one is started.
 
     Args:
         command: Starts a process.
@@ -98,11 +98,11 @@ class Slot:
 
 
 class Supervisor(ABC):
-    """Keeps a process running in each slot."""
+    """Keeps a process running for each child."""
 
-    def __init__(self, slots: Sequence[Slot]) -> None:
-        self._slots = slots
-        self._stop_level = 0  # see `Slot.stop`
+    def __init__(self, children: Sequence[SupervisedChild]) -> None:
+        self._children = children
+        self._stop_level = 0  # see `SupervisedChild.stop`
         self._exit_code = 0
 
     def run(self) -> int:
@@ -115,28 +115,28 @@ class Supervisor(ABC):
 
     def _supervise(self) -> None:
         while True:
-            for slot in self._slots:
-                self._check(slot)
-                slot.stop(self._stop_level)
+            for child in self._children:
+                self._check(child)
+                child.stop(self._stop_level)
 
-            if self._stop_level and not any(slot.process for slot in self._slots):
+            if self._stop_level and not any(child.process for child in self._children):
                 return
             self._wait()
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
         self._stop_level += 1  # `run` forwards it, so that it also reaches a process that is being started
 
-    def _check(self, slot: Slot) -> None:
-        """Handle the exit of a slot's process, or start a process in an empty slot when it is due."""
-        if (process := slot.process) is not None:
+    def _check(self, child: SupervisedChild) -> None:
+        """Handle the exit of a child's process, or start its next process when that is due."""
+        if (process := child.process) is not None:
             if process.poll() is not None:
-                slot.process = None
-                self._on_exit(slot, process)
-        elif not self._stop_level and time.monotonic() >= slot.start_at:
+                child.process = None
+                self._on_exit(child, process)
+        elif not self._stop_level and time.monotonic() >= child.start_at:
             try:
-                self._start(slot)
+                self._start(child)
             except OSError as error:  # out of memory, or too many processes
-                self._report_failed_start(slot, error, slot.back_off(uptime=0))
+                self._report_failed_start(child, error, child.back_off(uptime=0))
 
     def _abort(self) -> None:
         """Stop all processes gracefully, and exit with code 2."""
@@ -148,16 +148,16 @@ class Supervisor(ABC):
         time.sleep(POLL_SECONDS)
 
     @abstractmethod
-    def _start(self, slot: Slot) -> None:
-        """Fill an empty slot with `Slot.spawn`."""
+    def _start(self, child: SupervisedChild) -> None:
+        """Start a child's next process with `SupervisedChild.spawn`."""
 
     @abstractmethod
-    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
+    def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
         """Report that `_start` has failed, and is retried in `delay` seconds."""
 
     @abstractmethod
-    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
-        """Decide what follows an exit. Unless this delays or aborts, the slot is filled again at once."""
+    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+        """Decide what follows an exit. Unless this delays or aborts, the next process starts at once."""
 
 
 def describe_exit(code: int) -> str:

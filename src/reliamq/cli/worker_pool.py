@@ -25,7 +25,7 @@ from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.monitoring import monitor_in_thread, parse_address, start_monitoring
 from reliamq.cli.reports import ReportCollector
 from reliamq.cli.runner import EXIT_TEMPFAIL
-from reliamq.cli.supervisor import Slot, Supervisor, describe_exit, worker_program
+from reliamq.cli.supervisor import SupervisedChild, Supervisor, describe_exit, worker_program
 from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.cli.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, listen
 from reliamq.runtime.backoff import STABLE_SECONDS
@@ -101,11 +101,11 @@ class WorkerPool(Supervisor):
         relay: bool = False,
         listener: socket.socket | None = None,
     ) -> None:
-        self._names = {Slot(command): f"worker {number + 1}" for number in range(workers)}
+        self._names = {SupervisedChild(command): f"worker {number + 1}" for number in range(workers)}
         if relay:
-            self._names[Slot([*command, "--relay"])] = "relay"
+            self._names[SupervisedChild([*command, "--relay"])] = "relay"
         if listener is not None:
-            self._names[Slot(command)] = DASHBOARD
+            self._names[SupervisedChild(command)] = DASHBOARD
 
         super().__init__(list(self._names))
         self._listener = listener
@@ -113,38 +113,38 @@ class WorkerPool(Supervisor):
         self._has_run_stably = False
         metrics_registry.increment(names.RESTARTS, number=0)
 
-    def _start(self, slot: Slot) -> None:
-        environment = {**os.environ, WORKER_NUMBER: str(self._slots.index(slot))}
-        if self._listener is not None and self._names[slot] == DASHBOARD:
-            pid = slot.spawn(environment, {"listener": self._listener.fileno()})
+    def _start(self, child: SupervisedChild) -> None:
+        environment = {**os.environ, WORKER_NUMBER: str(self._children.index(child))}
+        if self._listener is not None and self._names[child] == DASHBOARD:
+            pid = child.spawn(environment, {"listener": self._listener.fileno()})
         else:
-            with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[slot]) as pipe:
-                pid = slot.spawn(environment, {} if pipe is None else {"reports": pipe})
-        logger.info("%s %d started", self._role(slot), pid)
+            with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[child]) as pipe:
+                pid = child.spawn(environment, {} if pipe is None else {"reports": pipe})
+        logger.info("%s %d started", self._role(child), pid)
 
     def _wait(self) -> None:
         if self._listener is not None and self._stop_level:
             self._listener.close()  # so that a proxy fails over, instead of waiting for the last handler
 
-            dashboard = self._slots[-1]
+            dashboard = self._children[-1]
             if dashboard.stopping_since and time.monotonic() - dashboard.stopping_since > DASHBOARD_STOP_SECONDS:
                 dashboard.kill()
         super()._wait()
 
-    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
-        logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(slot), error, delay)
+    def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
+        logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(child), error, delay)
 
-    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
-        if self._names[slot] == DASHBOARD:
+    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+        if self._names[child] == DASHBOARD:
             if not self._stop_level:
-                self._restart_later(slot, process)
+                self._restart_later(child, process)
             return
 
         if self._collector is not None:
-            self._collector.mark_exited(self._names[slot])
+            self._collector.mark_exited(self._names[child])
 
         code = process.returncode
-        self._has_run_stably |= slot.uptime > STABLE_SECONDS and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
+        self._has_run_stably |= child.uptime > STABLE_SECONDS and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
 
         # An invalid configuration stops all workers, unless one has run stably before. In that case the configuration
         # was changed after the start, and the other workers keep running
@@ -152,12 +152,12 @@ class WorkerPool(Supervisor):
             self._abort()
         elif not self._stop_level:
             metrics_registry.increment(names.RESTARTS)
-            self._restart_later(slot, process)
+            self._restart_later(child, process)
 
-    def _restart_later(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+    def _restart_later(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
         cause = UNREACHABLE if process.returncode == EXIT_TEMPFAIL else describe_exit(process.returncode)
-        delay = slot.back_off(slot.uptime)
-        logger.error("%s %d %s; restarting in %.1f s", self._role(slot), process.pid, cause, delay)
+        delay = child.back_off(child.uptime)
+        logger.error("%s %d %s; restarting in %.1f s", self._role(child), process.pid, cause, delay)
 
-    def _role(self, slot: Slot) -> str:
-        return self._names[slot].partition(" ")[0]
+    def _role(self, child: SupervisedChild) -> str:
+        return self._names[child].partition(" ")[0]

@@ -28,7 +28,7 @@ from reliamq.tenancy.directory import TenantDirectory
 from reliamq.tenancy.listing import location_of
 from reliamq.tenancy.pools import DatabasePools
 from reliamq.tenancy.schema_watcher import watch_schemas
-from reliamq.tenancy.tenant_relay import Shared, TenantRelay
+from reliamq.tenancy.tenant_relay import RelayLimits, TenantRelay
 
 __all__ = ["TenantRelays"]
 
@@ -154,7 +154,7 @@ class TenantRelays:
         database = tenant_db.database
         settings = self._settings
 
-        shared = Shared(self._send_lock, database.background_slots, lambda: database.tenant_count)
+        shared = RelayLimits(self._send_lock, database.background_slots, lambda: database.tenant_count)
         engine = await tenant_db.engine()
         store = WithoutCleaning(self._create_store(engine))
         name = tenant_db.tenant.name

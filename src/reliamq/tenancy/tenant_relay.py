@@ -17,14 +17,14 @@ from reliamq.runtime.backoff import with_jitter
 from reliamq.spi import Message, OutboxClaims, Outcome, Publisher
 from reliamq.topics.tenant import of_tenant
 
-__all__ = ["Shared", "TenantPublisher", "TenantRelay"]
+__all__ = ["RelayLimits", "TenantPublisher", "TenantRelay"]
 
 MIN_IDLE_FACTOR = 20
 """The poll interval of an idle outbox grows to `poll` times the number of tenants, or times this if that is more."""
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class RelayLimits:
     """The state that the relays of several tenants share.
 
     Attributes:
@@ -51,7 +51,7 @@ class TenantRelay(Relay):
     """
 
     def __init__(
-        self, store: OutboxClaims, publisher: Publisher, tenant: str, location: str, shared: Shared, **options: Any
+        self, store: OutboxClaims, publisher: Publisher, tenant: str, location: str, shared: RelayLimits, **options: Any
     ) -> None:
         super().__init__(store, TenantPublisher(publisher, tenant), **options)
         self._label = OutboxLabel(f"tenant '{tenant}': ", tenant)

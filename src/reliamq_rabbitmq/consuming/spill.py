@@ -24,7 +24,7 @@ MIN_SPILLED_BYTES = 1024
 """A smaller body takes less memory than the rest of its message."""
 
 
-class Slot(NamedTuple):
+class FileRange(NamedTuple):
     """The place of a body in the file."""
 
     offset: int
@@ -32,7 +32,7 @@ class Slot(NamedTuple):
 
 
 class SpillFile:
-    """A private file without a name, which exists only while it holds a body. Slots are reused by size class."""
+    """A private file without a name, which exists only while it holds a body. Ranges are reused by size class."""
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
@@ -41,33 +41,33 @@ class SpillFile:
         self._free: dict[int, list[int]] = {}  # offsets, by capacity
         self._failures = OutageLog(logger)
 
-    def write(self, body: bytes) -> Slot | None:
+    def write(self, body: bytes) -> FileRange | None:
         """Store a body. If that fails, log a warning and return None."""
-        slot = self._allocate(len(body))
+        file_range = self._allocate(len(body))
         try:
-            file = self._seek(slot)
+            file = self._seek(file_range)
             written = 0
             while written < len(body):
                 written += file.write(body[written:])
         except OSError as error:
-            self.free(slot)
+            self.free(file_range)
             self._failures.warning(
                 "prefetched messages exceed the memory budget, and cannot be moved to a temporary file: %s. Set TMPDIR "
                 "to a writable disk, or lower the broker setting 'prefetch' (see docs/brokers/rabbitmq.md, Memory)",
                 error.strerror,
             )
             return None
-        return slot
+        return file_range
 
-    def read(self, slot: Slot) -> bytes:
+    def read(self, file_range: FileRange) -> bytes:
         """Return a stored body, or raise OSError."""
-        body = self._seek(slot).read(slot.size)
-        if len(body) != slot.size:
+        body = self._seek(file_range).read(file_range.size)
+        if len(body) != file_range.size:
             raise OSError("the temporary file is truncated")
         return body
 
-    def free(self, slot: Slot) -> None:
-        self._free.setdefault(_capacity(slot.size), []).append(slot.offset)
+    def free(self, file_range: FileRange) -> None:
+        self._free.setdefault(_capacity(file_range.size), []).append(file_range.offset)
         self._used -= 1
         if not self._used:
             self.close()
@@ -80,19 +80,19 @@ class SpillFile:
         self._end = 0
         self._free.clear()
 
-    def _allocate(self, size: int) -> Slot:
+    def _allocate(self, size: int) -> FileRange:
         self._used += 1
         if offsets := self._free.get(_capacity(size)):
-            return Slot(offsets.pop(), size)
+            return FileRange(offsets.pop(), size)
 
-        slot = Slot(self._end, size)
+        file_range = FileRange(self._end, size)
         self._end += _capacity(size)
-        return slot
+        return file_range
 
-    def _seek(self, slot: Slot) -> IO[bytes]:
+    def _seek(self, file_range: FileRange) -> IO[bytes]:
         if self._file is None:
             self._file = tempfile.TemporaryFile(buffering=0, prefix="reliamq-")  # noqa: SIM115  # see `close`
-        self._file.seek(slot.offset)
+        self._file.seek(file_range.offset)
         return self._file
 
 
@@ -107,13 +107,13 @@ class BodyStore:
         self._file = file
         self._account = buffer_account()
         self._held = 0
-        self._slots: dict[int, Slot] = {}
+        self._ranges: dict[int, FileRange] = {}
 
     def add(self, position: int, message: Message) -> Message:
         """Return the message to keep in memory, which may lack its body. Pass that to the other methods."""
         body = message.body
-        if len(body) >= MIN_SPILLED_BYTES and not self._account.room and (slot := self._file.write(body)):
-            self._slots[position] = slot
+        if len(body) >= MIN_SPILLED_BYTES and not self._account.room and (file_range := self._file.write(body)):
+            self._ranges[position] = file_range
             message = replace(message, body=b"")
 
         self._held += message.size
@@ -122,16 +122,16 @@ class BodyStore:
 
     def load(self, position: int, message: Message) -> Message:
         """Return a message with its body, or raise OSError."""
-        slot = self._slots.get(position)
-        return message if slot is None else replace(message, body=self._file.read(slot))
+        file_range = self._ranges.get(position)
+        return message if file_range is None else replace(message, body=self._file.read(file_range))
 
     def remove(self, position: int, message: Message) -> None:
         self._held -= message.size
         self._account.hold(self._held)
-        if slot := self._slots.pop(position, None):
-            self._file.free(slot)
+        if file_range := self._ranges.pop(position, None):
+            self._file.free(file_range)
 
     def close(self) -> None:
         self._account.close()
-        while self._slots:
-            self._file.free(self._slots.popitem()[1])
+        while self._ranges:
+            self._file.free(self._ranges.popitem()[1])

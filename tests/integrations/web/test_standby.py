@@ -12,7 +12,7 @@ from sqlalchemy import make_url
 
 from reliamq import outbox
 from reliamq.outbox.standby.election import TOLERATED_ROUNDS
-from reliamq.outbox.standby.slots import SESSION_NAME, Slots
+from reliamq.outbox.standby.locks import SESSION_NAME, RelayLocks
 from reliamq.outbox.wakeup.channel import LISTENER_NAME
 from tests.integrations.web.relay_host import Host
 from tests.support.memory_log import Fault, MemoryBroker
@@ -136,12 +136,12 @@ async def test_relays_that_cannot_send_are_replaced_and_can_return(postgresql_ur
 
 
 @pytest.mark.full
-async def test_a_relay_keeps_its_slot_after_one_failed_batch(postgresql_url, monkeypatch):
+async def test_a_relay_keeps_its_lock_after_one_failed_batch(postgresql_url, monkeypatch):
     faults = [Fault.LOST_REQUEST]
     backend = MemoryBroker().backend(lambda operation, _: faults.pop() if operation == "append" and faults else None)
     renewals = []
-    renew = Slots.renew
-    monkeypatch.setattr(Slots, "renew", lambda slots: renewals.append(slots) or renew(slots))
+    renew = RelayLocks.renew
+    monkeypatch.setattr(RelayLocks, "renew", lambda locks: renewals.append(locks) or renew(locks))
     holder = f"SELECT pid {SESSIONS} AND application_name = '{SESSION_NAME}'"
 
     host = Host(postgresql_url, backend, deadline="2s")

@@ -22,7 +22,7 @@ from reliamq.cli.dev.channel import EXIT_REFUSED, ReportReader, send_password
 from reliamq.cli.dev.port import answer_unavailable
 from reliamq.cli.dev.sources import source_roots
 from reliamq.cli.dev.watcher import Watcher
-from reliamq.cli.supervisor import Slot, Supervisor, describe_exit
+from reliamq.cli.supervisor import SupervisedChild, Supervisor, describe_exit
 from reliamq.cli.terminal import EXIT_ERROR, print_notice
 from reliamq.runtime.text import visible
 from reliamq.settings.errors import ENV_FILE
@@ -46,8 +46,8 @@ class Reloader(Supervisor):
     _reports: ReportReader  # of the latest process
 
     def __init__(self, command: Sequence[str], listener: socket.socket | None) -> None:
-        self._slot = Slot(command)
-        super().__init__([self._slot])
+        self._child = SupervisedChild(command)
+        super().__init__([self._child])
         self._listener = listener
         self._roots = source_roots()
         self._password = secrets.token_urlsafe(12)
@@ -64,7 +64,7 @@ class Reloader(Supervisor):
             print_notice(f"watching {', '.join(map(str, self._roots))} for changes; press Ctrl-C to stop")
             super()._supervise()
 
-    def _start(self, slot: Slot) -> None:
+    def _start(self, child: SupervisedChild) -> None:
         _remove_bytecode(self._changed)
         self._changed.clear()
         self._has_reported_slow_stop = False
@@ -78,12 +78,12 @@ class Reloader(Supervisor):
         with other_end:
             try:
                 send_password(channel, self._password)
-                slot.spawn(self._environment(), descriptors)
+                child.spawn(self._environment(), descriptors)
             except OSError:
                 channel.close()
                 raise
 
-    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
+    def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
         print_notice(f"the application cannot be started: {error}; retrying in {delay:.1f} s")
 
     def _environment(self) -> dict[str, str]:
@@ -100,10 +100,10 @@ class Reloader(Supervisor):
         return environment
 
     def _wait(self) -> None:
-        if self._slot.process is not None:
+        if self._child.process is not None:
             self._read_reports()
-            self._check_stopping(self._slot)
-        elif self._listener is not None and time.monotonic() < self._slot.start_at:  # during a reload, requests wait
+            self._check_stopping(self._child)
+        elif self._listener is not None and time.monotonic() < self._child.start_at:  # during a reload, requests wait
             answer_unavailable(self._listener)
 
         if (changed := self._watcher.poll()) and not self._stop_level:
@@ -115,7 +115,7 @@ class Reloader(Supervisor):
             print_notice(f"{visible(os.path.relpath(min(changed), self._roots[0]))}{others} changed; reloading")
 
         self._changed.update(changed)
-        self._slot.replace()
+        self._child.replace()
 
     def _read_reports(self) -> None:
         self._watcher.add_imported(self._reports.read())
@@ -126,37 +126,37 @@ class Reloader(Supervisor):
                 print_notice(f"to make changes, log in with your name and this password: {self._password}")
                 self._has_shown_password = True
 
-    def _check_stopping(self, slot: Slot) -> None:
+    def _check_stopping(self, child: SupervisedChild) -> None:
         """Report the progress of a shutdown, and kill the process if it takes too long."""
         if self._stop_level and not self._has_reported_stop:
             print_notice("stopping; press Ctrl-C again to cancel running handlers")
             self._has_reported_stop = True
-        if slot.stopping_since is None or slot.is_killed:
+        if child.stopping_since is None or child.is_killed:
             return
 
         loaded = self._reports.loaded
-        seconds = time.monotonic() - slot.stopping_since
+        seconds = time.monotonic() - child.stopping_since
         if seconds > (LOADING_STOP_SECONDS if loaded is None else loaded.stop_seconds):
             print_notice("the application does not stop, so it is killed; does an async handler block the event loop?")
-            slot.kill()
+            child.kill()
         elif seconds > SLOW_STOP_SECONDS and loaded is not None and not self._has_reported_slow_stop:
             print_notice("waiting for running handlers to finish; the setting worker.stop_deadline limits this")
             self._has_reported_slow_stop = True
 
-    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
         self._read_reports()
         self._reports.close()
-        if self._stop_level or slot.stopping_since is not None:
+        if self._stop_level or child.stopping_since is not None:
             return
 
         code = process.returncode
         if code == EXIT_REFUSED and not self._has_loaded:
             self._abort()
         elif self._reports.loaded is None or code == EXIT_ERROR:
-            slot.start_at = math.inf
+            child.start_at = math.inf
             print_notice("the application is not running; fix the error and save a file to reload")
         else:
-            delay = slot.back_off(slot.uptime)
+            delay = child.back_off(child.uptime)
             print_notice(f"the application {describe_exit(code)}; restarting in {delay:.1f} s")
 
 

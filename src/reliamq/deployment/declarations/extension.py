@@ -15,7 +15,7 @@ from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_
 from reliamq.deployment.declarations.keys import find_different_keys, key_fields_of
 from reliamq.deployment.declarations.schedule_owners import DeclaredSchedule, find_shared_schedules
 from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_current_snapshot
+from reliamq.deployment.registry.sessions import MetadataSessions, has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.handlers import Handler
 from reliamq.monitoring import Check, CheckContext
@@ -35,7 +35,7 @@ class DeclarationsExtension(Extension):
     It must precede the extension that starts the sessions, so that a worker's first registration is complete.
     """
 
-    def __init__(self, app: AppContext, sessions: Sessions, schedules: Mapping[str, DeclaredSchedule]) -> None:
+    def __init__(self, app: AppContext, sessions: MetadataSessions, schedules: Mapping[str, DeclaredSchedule]) -> None:
         self._app = app
         self._sessions = sessions
         self._schedules = schedules

@@ -20,7 +20,7 @@ from reliamq.deployment.migration.progress import read_progress
 from reliamq.deployment.migration.routing import require_distinct
 from reliamq.deployment.migration.supervision import Supervisor
 from reliamq.deployment.registry.identity import ServiceIdentity
-from reliamq.deployment.registry.sessions import Session, Sessions, has_metadata
+from reliamq.deployment.registry.sessions import MetadataSessions, Session, has_metadata
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.monitoring import Status
 from reliamq.runtime.tasks import background_tasks, gather_results
@@ -41,7 +41,7 @@ class MigrationExtension(Extension):
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self._identity = ServiceIdentity(app.get_settings, app.create_databases)
-        self.sessions = Sessions(self._identity, lambda: app.get_settings().environment or "")
+        self.sessions = MetadataSessions(self._identity, lambda: app.get_settings().environment or "")
         self._supervisors: list[Supervisor] = []
 
     def _topics_on(self, backend: Backend) -> list[str]:

@@ -24,7 +24,7 @@ from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
 from reliamq.spi import Backend, KeepsMetadata
 
-__all__ = ["Session", "Sessions", "has_metadata", "open_session", "read_current_snapshot"]
+__all__ = ["MetadataSessions", "Session", "has_metadata", "open_session", "read_current_snapshot"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -168,7 +168,7 @@ async def open_session(
         await session.aclose()
 
 
-class Sessions:
+class MetadataSessions:
     """The sessions of one application.
 
     Args:

@@ -1,7 +1,7 @@
 """Decides when a relay is active.
 
-A relay becomes active when it gets a slot. If it keeps failing, it gives the slot up, but keeps trying until other
-relays hold all slots. So the relays take turns during an outage of the broker, instead of all becoming active.
+A relay becomes active when it gets a lock. If it keeps failing, it gives the lock up, but keeps trying until other
+relays hold all locks. So the relays take turns during an outage of the broker, instead of all becoming active.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import anyio
 from reliamq.database import open_engine
 from reliamq.database.pools import shared_engines
 from reliamq.outages import is_outage
-from reliamq.outbox.standby.slots import SLOTS, BehindPooler, Slots
+from reliamq.outbox.standby.locks import ACTIVE_RELAYS, BehindPooler, RelayLocks
 from reliamq.outbox.wakeup.forwarder import Forwarder
 from reliamq.runtime.backoff import with_jitter
 from reliamq.runtime.errors import summarize_error
@@ -35,14 +35,14 @@ logger = logging.getLogger("reliamq.outbox")
 ROUND_SECONDS = 1.0
 TIMEOUT_SECONDS = 10.0
 TOLERATED_ROUNDS = 20
-"""A relay keeps its slot until it has been failing for this long. A successor starts with empty caches and a
+"""A relay keeps its lock until it has been failing for this long. A successor starts with empty caches and a
 full batch, so on a slow broker it would fail too, and no relay would ever get past its first batch.
 """
 FAILING_SECONDS = 15.0
 """Failures up to this far apart are one series. That covers a relay's backoff and its next attempt."""
 HANDICAP_SECONDS = 60.0
 HANDICAP_ROUNDS = 2
-"""For `HANDICAP_SECONDS` after a failure, a standby relay leaves a free slot to the others for this many rounds."""
+"""For `HANDICAP_SECONDS` after a failure, a standby relay leaves a free lock to the others for this many rounds."""
 
 RunRelay = Callable[[anyio.Event, bool], Awaitable[None]]
 
@@ -61,14 +61,14 @@ async def run_when_elected(
         stop: Ends the call.
     """
     async with shared_engines.use(url) as shared, open_engine(url, pool_size=1) as own:
-        slots = Slots(shared.engine, own, tables, deployment)
-        election = _Election(slots, health)
+        locks = RelayLocks(shared.engine, own, tables, deployment)
+        election = _Election(locks, health)
         forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)
 
         async def end_term(has_ended: anyio.Event) -> None:
             await _until(stop, election.wait_until_replaced())
             has_ended.set()
-            await slots.release()  # a successor need not wait for the last batch
+            await locks.release()  # a successor need not wait for the last batch
 
         try:
             while not stop.is_set():
@@ -82,46 +82,46 @@ async def run_when_elected(
                     await relay(has_ended, election.is_possible)
                 forwarder.notify()  # the last commits have woken a relay that was stopping
         finally:
-            await slots.release()
+            await locks.release()
 
 
 class _Election:
-    def __init__(self, slots: Slots, health: ComponentHealth) -> None:
+    def __init__(self, locks: RelayLocks, health: ComponentHealth) -> None:
         self.is_possible = True
-        self._slots = slots
+        self._locks = locks
         self._health = health
         self._outage_log = OutageLog(logger)
 
     async def wait_until_elected(self) -> None:
         """Return when the relay must become active."""
-        rounds_with_free_slot = 0
+        rounds_with_free_lock = 0
         is_announced = False
 
         while True:
             free = None
             is_candidate = False
             async with self._round():
-                free = await self._slots.count_free()
-                rounds_with_free_slot = rounds_with_free_slot + 1 if free else 0
+                free = await self._locks.count_free()
+                rounds_with_free_lock = rounds_with_free_lock + 1 if free else 0
                 has_handicap = time.monotonic() < self._health.failed_at + HANDICAP_SECONDS
-                is_candidate = rounds_with_free_slot > (HANDICAP_ROUNDS if has_handicap else 0)
+                is_candidate = rounds_with_free_lock > (HANDICAP_ROUNDS if has_handicap else 0)
                 if is_candidate:
-                    await self._slots.take()
+                    await self._locks.take()
 
-            # If no relay is able to take a slot, the messages must still be sent
-            is_needed = is_candidate and free == SLOTS and rounds_with_free_slot > 1
-            if self._slots.is_held or is_needed or not self.is_possible:
+            # If no relay is able to take a lock, the messages must still be sent
+            is_needed = is_candidate and free == ACTIVE_RELAYS and rounds_with_free_lock > 1
+            if self._locks.is_held or is_needed or not self.is_possible:
                 logger.info("the relay of this process is active")
                 return
 
             self._health.problem = "it waits for the database" if free is None else None
             if free == 0 and not is_announced:
                 is_announced = True
-                logger.info("the relay of this process is on standby, because %d others are active", SLOTS)
+                logger.info("the relay of this process is on standby, because %d others are active", ACTIVE_RELAYS)
             await asyncio.sleep(with_jitter(ROUND_SECONDS, 0.1))
 
     async def wait_until_replaced(self) -> None:
-        """Hold a slot while the relay works, and return when other relays hold all slots."""
+        """Hold a lock while the relay works, and return when other relays hold all locks."""
         started_at = time.monotonic()
         failing_since = inf
 
@@ -134,12 +134,12 @@ class _Election:
             is_failing = failed_at - failing_since >= TOLERATED_ROUNDS * ROUND_SECONDS
 
             async with self._round():
-                if self._slots.is_held:
-                    await (self._slots.release() if is_failing else self._slots.renew())
-                elif not await self._slots.count_free():
+                if self._locks.is_held:
+                    await (self._locks.release() if is_failing else self._locks.renew())
+                elif not await self._locks.count_free():
                     return
                 elif not is_failing:
-                    await self._slots.take()
+                    await self._locks.take()
 
         await anyio.sleep_forever()
 
@@ -150,7 +150,7 @@ class _Election:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 yield
         except Exception as error:
-            await self._slots.release()
+            await self._locks.release()
             if is_outage(error):
                 self._outage_log.warning("the election of relays waits for the database: %s", summarize_error(error))
                 return

@@ -1,6 +1,6 @@
-"""The slots of the active relays, which are PostgreSQL's advisory locks.
+"""The advisory locks in PostgreSQL, of which each active relay holds one.
 
-The server frees the slot of a killed process at once, and that of a frozen or unreachable one when its session has been
+The server frees the lock of a killed process at once, and that of a frozen or unreachable one when its session has been
 idle for a few seconds. Unlike a row with a lease, this writes nothing, and is not affected by a restore.
 """
 
@@ -20,9 +20,9 @@ from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import run_shielded
 from reliamq.settings import TableSettings
 
-__all__ = ["SLOTS", "BehindPooler", "Slots"]
+__all__ = ["ACTIVE_RELAYS", "BehindPooler", "RelayLocks"]
 
-SLOTS = 2
+ACTIVE_RELAYS = 2
 SESSION_TIMEOUT = "4s"
 SESSION_NAME = "reliamq active relay"
 
@@ -31,14 +31,14 @@ class BehindPooler(Exception):
     """The database is behind a pooler, whose clients may share their sessions."""
 
 
-class Slots:
-    """One relay's view of the slots. Its methods raise database errors, after which the caller must `release`.
+class RelayLocks:
+    """One relay's view of the locks. Its methods raise database errors, after which the caller must `release`.
 
     Args:
-        shared: The engine on which the slots are counted.
-        own: An engine that is connected only while this relay holds a slot.
+        shared: The engine on which the locks are counted.
+        own: An engine that is connected only while this relay holds a lock.
         tables: The prefix and schema of the outbox.
-        deployment: Only relays with the same value compete for the same slots.
+        deployment: Only relays with the same value compete for the same locks.
     """
 
     def __init__(self, shared: AsyncEngine, own: AsyncEngine, tables: TableSettings, deployment: str) -> None:
@@ -50,7 +50,8 @@ class Slots:
 
         # With the table's id, because the same name is another outbox for a role with another search path
         table = cast(cast(func.to_regclass(name_of(outbox_tables(tables).message)), OID), BigInteger)
-        digests = [int.from_bytes(sha256(f"{slot}/{deployment}".encode()).digest()[:7]) for slot in range(SLOTS)]
+        names = [f"{number}/{deployment}" for number in range(ACTIVE_RELAYS)]
+        digests = [int.from_bytes(sha256(name.encode()).digest()[:7]) for name in names]
         keys = [literal(digest, BigInteger) + func.coalesce(table, 0) for digest in digests]
 
         self._are_free = select(*[func.pg_try_advisory_xact_lock_shared(key) for key in keys])
@@ -62,11 +63,11 @@ class Slots:
 
     @property
     def is_held(self) -> bool:
-        """Whether this relay had a slot at its last statement."""
+        """Whether this relay had a lock at its last statement."""
         return self._connection is not None
 
     async def count_free(self) -> int:
-        """Return the number of free slots. Raises BehindPooler."""
+        """Return the number of free locks. Raises BehindPooler."""
         with low_priority():
             if not self._is_direct:
                 async with self._shared.connect() as connection:
@@ -78,18 +79,18 @@ class Slots:
                 return sum((await reader.execute(self._are_free)).one())
 
     async def take(self) -> None:
-        """Take a slot, unless other relays were faster."""
+        """Take a lock, unless other relays were faster."""
         self._connection = await self._own.connect()
         if not await self._connection.scalar(self._take_first):
             await self.release()
 
     async def renew(self) -> None:
-        """Keep the server from ending the session that holds the slot."""
+        """Keep the server from ending the session that holds the lock."""
         if self._connection is not None:
             await self._connection.exec_driver_sql("SELECT 1")
 
     async def release(self) -> None:
-        """Free this relay's slot, if it has one, by closing the connection."""
+        """Free this relay's lock, if it has one, by closing the connection."""
         if (connection := self._connection) is not None:
             self._connection = None
             await run_shielded(_disconnect(connection))
