@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -22,7 +22,9 @@ from reliamq.cli.runner import run_async
 from reliamq.cli.tables import format_age, format_table
 from reliamq.cli.terminal import escape_controls, fail, print_notice
 from reliamq.monitoring import SagaStatus
-from reliamq.monitoring.findings import known_lag, stops_consuming
+from reliamq.monitoring.ages import Age, list_ages
+from reliamq.monitoring.assessment import seems_unattended
+from reliamq.monitoring.findings import known_lag
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import visible
@@ -32,7 +34,6 @@ from reliamq.spi import GroupStatus, MissingExtra, OutboxStatus
 __all__ = ["status"]
 
 WATCH_SECONDS = 2.0
-UNATTENDED_SECONDS = 5.0
 NO_RELAY = (
     "outbox: no relay is running, or the relays are behind or cannot reach the broker; "
     "'reliamq relay MODULE:APP' starts one"
@@ -63,14 +64,15 @@ def status(
 
     if not all_services:
         render = partial(_render, as_json=as_json)
-        _report(partial(status_reader, app), render, _age_violations, limit, watch=watch, as_json=as_json)
+        _report(partial(status_reader, app), render, list_ages, limit, watch=watch, as_json=as_json)
 
     try:
-        from reliamq.cli.system_status import age_violations, format_system, system_reader
+        from reliamq.cli.system_status import format_system, system_reader
+        from reliamq.ui.system.assembly import list_system_ages
     except MissingExtra:
         fail("--all needs an extra; run: pip install 'reliamq[ui]'")
     render = partial(format_system, is_json=as_json)
-    _report(partial(system_reader, app), render, age_violations, limit, watch=watch, as_json=as_json)
+    _report(partial(system_reader, app), render, list_system_ages, limit, watch=watch, as_json=as_json)
 
 
 def _render(snapshot: Status, *, as_json: bool) -> str:
@@ -80,7 +82,7 @@ def _render(snapshot: Status, *, as_json: bool) -> str:
 def _report(
     connect: Connect[T],
     render: Callable[[T], str],
-    find_violations: Callable[[T, float], Iterator[str]],
+    ages_of: Callable[[T], Iterable[Age]],
     limit: float | None,
     *,
     watch: bool,
@@ -90,7 +92,7 @@ def _report(
         """Print the status, and return whether it violates --max-age."""
         typer.echo(render(snapshot))
 
-        violations = [] if limit is None else list(find_violations(snapshot, limit))
+        violations = [] if limit is None else _find_violations(ages_of(snapshot), limit)
         for violation in violations:
             print_notice(violation)
         return bool(violations)
@@ -136,32 +138,15 @@ def _parse_max_age(text: str) -> float:
     return seconds
 
 
-def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
-    """Yield a line for each group or outbox that has, or may have, a message older than `limit` seconds."""
-    for finding in filter(stops_consuming, snapshot.findings):
-        yield f"{finding.subject}: this application receives none of its messages, so they may be too old"
-
-    for group in snapshot.groups or ():
-        subject = f"topic '{group.topic}', group '{group.group}'"
-        age = group.oldest_seconds or 0
-        if age > limit:
-            yield f"{subject}: the oldest message has waited for {format_age(age)}"
-        elif "oldest_seconds" in group.estimates:
-            yield f"{subject}: the broker does not report the age of some messages, so they may be too old"
-
-    if snapshot.groups is None:
-        yield "the backend does not report the age of messages, so they may be too old"
-    for name in snapshot.away:
-        yield f"broker '{name}' did not report the age of its messages, so they may be too old"
-
-    outboxes: Mapping[str, OutboxStatus | Exception | None] = {"the outbox": snapshot.outbox}
-    if snapshot.tenants is not None:
-        outboxes = {f"the outbox of tenant '{name}'": outbox for name, outbox in snapshot.tenants.items()}
-    for subject, outbox in outboxes.items():
-        if isinstance(outbox, Exception):
-            yield f"{subject}: its database is unavailable, so its rows may be too old"
-        elif outbox is not None and (age := outbox.oldest_seconds or 0) > limit:
-            yield f"{subject}: the oldest row has waited for {format_age(age)}"
+def _find_violations(ages: Iterable[Age], limit: float) -> list[str]:
+    """Return a line for each subject that has, or may have, a message older than `limit` seconds."""
+    violations: dict[str, str] = {}
+    for age in ages:
+        if age.seconds > limit:
+            violations[age.subject] = f"the oldest {age.noun} has waited for {format_age(age.seconds)}"
+        elif age.doubt:
+            violations.setdefault(age.subject, f"{age.doubt}, so they may be too old")
+    return [visible(f"{subject}: {violation}") for subject, violation in violations.items()]
 
 
 # --- JSON output ---
@@ -237,7 +222,7 @@ def _format_status(snapshot: Status) -> Iterator[str]:
     if snapshot.outbox is not None:
         yield ""
         yield f"outbox: {_format_outbox(snapshot.outbox)}"
-        if _seems_unattended(snapshot.outbox):
+        if seems_unattended(snapshot.outbox):
             yield NO_RELAY
 
     for name, outbox in (snapshot.tenants or {}).items():
@@ -311,8 +296,3 @@ def _format_outbox(outbox: OutboxStatus) -> str:
     age = "" if outbox.oldest_seconds is None else f", the oldest for {format_age(outbox.oldest_seconds)}"
     retrying = f", {outbox.retrying:,} of them rejected before" if outbox.retrying else ""
     return f"{outbox.waiting:,} pending{age}{retrying}; {outbox.parked:,} parked"
-
-
-def _seems_unattended(outbox: OutboxStatus) -> bool:
-    """Return whether rows are old although no relay has tried to send one. Relays do not register anywhere."""
-    return not outbox.retrying and (outbox.oldest_seconds or 0) >= UNATTENDED_SECONDS

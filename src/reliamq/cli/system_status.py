@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from reliamq.app import Reliamq
 from reliamq.cli.tables import format_age, format_table
 from reliamq.cli.times import format_time
-from reliamq.runtime.text import visible
+from reliamq.runtime.text import abbreviate, visible
 from reliamq.ui.background import BackgroundTasks
-from reliamq.ui.formats import abbreviate, format_number
+from reliamq.ui.formats import format_number
 from reliamq.ui.overview import OverviewPoller
 from reliamq.ui.situation import SituationReader
-from reliamq.ui.system.inventory import LOCAL
+from reliamq.ui.system.assembly import assemble
+from reliamq.ui.system.inventory import LOCAL, KnownService
 from reliamq.ui.system.results import GroupFlow, ServiceView, SystemView
 from reliamq.ui.text import as_json
 
-__all__ = ["age_violations", "format_system", "system_reader"]
+__all__ = ["format_system", "system_reader"]
 
 FIRST_READ_SECONDS = 30.0
 SERVICE_COLUMNS = ("service", "state", "sent messages", "dashboard", "lag", "dead")
@@ -26,28 +27,18 @@ GROUP_COLUMNS = ("topic", "publisher", "group", "service", "verification", "lag"
 
 
 @asynccontextmanager
-async def system_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[SystemView]]]:
-    """Yield a function that returns the view of all services. This service's dashboard need not be running."""
+async def system_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[Sequence[KnownService]]]]:
+    """Yield a function that returns all services. This service's dashboard need not be running."""
     async with aclosing(BackgroundTasks()) as background:
         poller = OverviewPoller(app, background)
         reader = SituationReader(app.settings, poller, background)
-        await asyncio.gather(poller.wait_for_results(FIRST_READ_SECONDS), reader.system(FIRST_READ_SECONDS))
-        yield reader.system
+        await asyncio.gather(poller.wait_for_results(FIRST_READ_SECONDS), reader.services(FIRST_READ_SECONDS))
+        yield reader.services
 
 
-def format_system(view: SystemView, *, is_json: bool) -> str:
+def format_system(services: Sequence[KnownService], *, is_json: bool) -> str:
+    view = assemble(services)
     return as_json(view) if is_json else "\n".join(map(visible, _lines(view)))
-
-
-def age_violations(view: SystemView, limit: float) -> Iterator[str]:
-    """Yield a line for each group or outbox that has, or may have, a message older than `limit` seconds."""
-    ages = [(f"topic '{flow.topic}', group '{flow.group}'", flow.oldest_seconds) for flow in view.groups if flow.group]
-    ages += [(f"the outbox of service '{service.name}'", service.outbox_oldest_seconds) for service in view.services]
-    for subject, age in ages:
-        if age is None:
-            yield visible(f"{subject}: the age of its messages is unknown, so they may be too old")
-        elif age > limit:
-            yield visible(f"{subject}: the oldest message has waited for {format_age(age)}")
 
 
 def _lines(view: SystemView) -> Iterator[str]:

@@ -18,8 +18,9 @@ import anyio
 from reliamq.brokers import Brokers, open_group_reader
 from reliamq.maintenance import Job, JobRun, MaintenanceRunner
 from reliamq.monitoring.checks import ListChecks, read_findings
-from reliamq.monitoring.findings import count_by_severity, known_lag, mark_cut_off
+from reliamq.monitoring.findings import count_by_severity, mark_cut_off
 from reliamq.monitoring.status import count_outbox
+from reliamq.monitoring.summary import summarize_group
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.settings import TableSettings
@@ -222,9 +223,10 @@ class _BrokerGauges:
 def _group_gauges(status: GroupStatus) -> list[Gauge]:
     """Return the gauges of a group whose values are known."""
     labels = ((names.TOPIC, status.topic), (names.GROUP, status.group))
+    group = summarize_group(status)
     values = {
-        names.UNFINISHED: known_lag(status),
-        names.GROUP_AGE: status.oldest_seconds if "oldest_seconds" in status.estimates else status.oldest_seconds or 0,
+        names.UNFINISHED: group.lag,
+        names.GROUP_AGE: group.oldest_seconds,
         names.RETRYING: status.retrying,
         names.MEMBERS: len(status.members),
         names.DEAD_LETTERS: status.dead_letters,

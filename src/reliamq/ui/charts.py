@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import count, groupby
 from typing import Any, Literal
 
-from reliamq.ui.formats import TIME_UNITS
+from reliamq.runtime.text import TIME_UNITS
 
 __all__ = ["Chart", "Line", "build_chart"]
 

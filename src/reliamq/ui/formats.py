@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from markupsafe import Markup
 
+from reliamq.runtime.text import format_duration
+
 __all__ = [
-    "TIME_UNITS",
-    "abbreviate",
     "exact_time",
-    "format_count",
-    "format_duration",
     "format_latency",
     "format_number",
     "format_rate",
@@ -20,23 +18,9 @@ __all__ = [
     "time_ago",
 ]
 
-TIME_UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
-MAX_NAMES = 3
-
 
 def format_number(number: int | None) -> str:
     return "?" if number is None else f"{number:,}"
-
-
-def format_count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
-def abbreviate(names: Iterable[str]) -> str:
-    """List the first distinct names, and count the others."""
-    distinct = list(dict.fromkeys(names))
-    rest = f" and {len(distinct) - MAX_NAMES:,} more" if len(distinct) > MAX_NAMES else ""
-    return ", ".join(distinct[:MAX_NAMES]) + rest
 
 
 def sum_if_known(numbers: Sequence[int | None]) -> int | None:
@@ -47,14 +31,6 @@ def format_rate(per_second: float | None) -> str:
     if per_second is None:
         return "?"
     return f"{per_second:,.0f}/s" if per_second >= 10 else f"{per_second:.2g}/s"
-
-
-def format_duration(seconds: float) -> str:
-    """Use the largest unit that fits at least twice."""
-    for length, unit in TIME_UNITS:
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{int(seconds)} s"
 
 
 def format_latency(seconds: float | None) -> str:

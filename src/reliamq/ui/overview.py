@@ -30,6 +30,7 @@ from reliamq.monitoring import (
     poll_source,
     total_status,
 )
+from reliamq.monitoring.ages import list_gaps
 from reliamq.monitoring.checks import read_findings
 from reliamq.monitoring.findings import known_lag, mark_cut_off
 from reliamq.runtime.polling import poll
@@ -333,6 +334,12 @@ class OverviewPoller:
     def losses(self) -> Mapping[str, datetime]:
         """Return when a `database` and a `broker` last lost data. A loss stays while its record cannot be read."""
         return self._losses
+
+    def gaps(self) -> list[tuple[str, str]]:
+        """Return the topics, groups and brokers whose messages are in no figure, each with the reason."""
+        brokers = [label for label in self._sources if label not in OTHER_SOURCES]
+        silent = [label for label in brokers if not isinstance(self._results.get(label), Sequence)]
+        return list_gaps(self._deployment_status().findings, silent)
 
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
         """Return the samples of one group, oldest first."""

@@ -8,14 +8,11 @@ from functools import cache
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from reliamq.runtime.text import visible
+from reliamq.runtime.text import abbreviate, format_count, format_duration, visible
 from reliamq.ui.bodies import hex_dump, json_tree
 from reliamq.ui.charts import build_chart
 from reliamq.ui.formats import (
-    abbreviate,
     exact_time,
-    format_count,
-    format_duration,
     format_latency,
     format_number,
     format_rate,

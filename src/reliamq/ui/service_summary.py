@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from reliamq.brokers.groups import BACKFILL_PREFIX
+from reliamq.monitoring.assessment import select_incidents
+from reliamq.monitoring.summary import GroupCounts, GroupSummary, ServiceSummary, VerificationSummary, summarize_group
 from reliamq.runtime.text import visible
 from reliamq.settings import Settings
-from reliamq.spi import Severity
 from reliamq.ui.overview import GroupRow, Overview, OverviewPoller
-from reliamq.ui.system.summary import FindingSummary, GroupCounts, GroupSummary, ServiceSummary, VerificationSummary
 
 __all__ = ["summarize_service"]
 
@@ -43,30 +45,22 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
         is_reconciling=overview.is_reconciling,
         database_loss=poller.losses().get("database"),
         broker_loss=poller.losses().get("broker"),
-        findings=_summarize_findings(overview),
+        findings=select_incidents(overview.deployment, overview.findings or ()),
         errors=errors,
         peers=[(name, service.url) for name, service in settings.services.items()],
+        gaps=poller.gaps(),
     )
 
 
 def _summarize_group(row: GroupRow, *, may_have_workers: bool) -> GroupSummary:
-    is_paused = row.paused_since is not None
-    if (status := row.status) is None:
-        return GroupSummary(
-            row.topic, row.group, row.has_handlers, is_paused=is_paused, is_undeclared=row.is_undeclared
-        )
+    group = GroupSummary(row.topic, row.group)
+    if row.status is not None:
+        group = summarize_group(row.status)
+        if not may_have_workers:  # then even an estimate is exact
+            group = replace(group, consumers=len(row.status.members))
 
-    is_age_unknown = status.oldest_seconds is None and "oldest_seconds" in status.estimates
-    return GroupSummary(
-        row.topic,
-        row.group,
-        row.has_handlers,
-        lag=row.lag,
-        oldest_seconds=None if is_age_unknown else status.oldest_seconds or 0,
-        dead_letters=None if not status.dead_letters and "dead_letters" in status.estimates else status.dead_letters,
-        consumers=None if may_have_workers and "members" in status.estimates else len(status.members),
-        is_paused=is_paused,
-    )
+    is_paused = row.paused_since is not None
+    return replace(group, is_own=row.has_handlers, is_paused=is_paused, is_undeclared=row.is_undeclared)
 
 
 def _outbox_age(overview: Overview, *, has_outbox: bool) -> float | None:
@@ -94,13 +88,3 @@ def _summarize_verification(overview: Overview) -> VerificationSummary | None:
         ],
         unchecked=[(entry.topic, entry.group) for entry in status.unchecked],
     )
-
-
-def _summarize_findings(overview: Overview) -> list[FindingSummary]:
-    """Leave out the audit's risks, which describe the setup and not an incident."""
-    findings = [finding for finding in overview.deployment if finding.severity in (Severity.LOSES, Severity.RISKS)]
-    findings += [finding for finding in overview.findings or () if finding.severity is Severity.LOSES]
-    return [
-        FindingSummary(visible(finding.summary), visible(finding.fix), finding.severity is Severity.LOSES)
-        for finding in dict.fromkeys(findings)
-    ]

@@ -14,7 +14,7 @@ from reliamq.ui.overview import Overview, OverviewPoller
 from reliamq.ui.params import Params
 from reliamq.ui.service_summary import summarize_service
 from reliamq.ui.system.assembly import assemble
-from reliamq.ui.system.inventory import list_services
+from reliamq.ui.system.inventory import KnownService, list_services
 from reliamq.ui.system.peers import PeerReader, request_summary, summary_answer
 from reliamq.ui.system.results import SystemView
 
@@ -37,11 +37,14 @@ class SituationReader:
         self._poller = poller
         self._peers = PeerReader(settings.services, service_name(settings), background)
 
-    async def system(self, wait_seconds: float | None = None) -> SystemView:
-        """Return the view of all services. Those that do not answer in time are unknown."""
+    async def services(self, wait_seconds: float | None = None) -> list[KnownService]:
+        """Return all services. Those that do not answer in time have no summary."""
         peers = await self._peers.read(PEER_WAIT_SECONDS if wait_seconds is None else wait_seconds)
         own = await summarize_service(self._settings, self._poller)
-        return assemble(list_services(own, peers, self._poller.registry().services or ()))
+        return list_services(own, peers, self._poller.registry().services or ())
+
+    async def system(self, wait_seconds: float | None = None) -> SystemView:
+        return assemble(await self.services(wait_seconds))
 
     async def overview(self) -> Overview:
         """Return the overview, with this service's problems and the losses that concern it."""

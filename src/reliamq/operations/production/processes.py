@@ -9,6 +9,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.history.tracking.tracker import open_tracker
+from reliamq.monitoring.assessment import UNATTENDED_SECONDS
 from reliamq.monitoring.status import open_outbox_reader
 from reliamq.operations.declaration import find_missing_tables
 from reliamq.parts.rules import Audit, Rule, names_of
@@ -16,8 +17,6 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Durability, Finding, ReliamqError, Severity
 
 __all__ = ["audit_processes"]
-
-MAX_UNSENT_SECONDS = 60
 
 MISSING_TABLES = Rule(
     "list of missing tables",
@@ -100,7 +99,7 @@ async def _check_relays(audit: Audit, app: Reliamq) -> None:
         subject = "outbox" if tenant is None else f"outbox of tenant '{tenant}'"
         if isinstance(outbox, Exception):
             _report_unreadable(audit, subject, outbox)
-        elif (outbox.oldest_seconds or 0) > MAX_UNSENT_SECONDS:
+        elif (outbox.oldest_seconds or 0) > UNATTENDED_SECONDS:
             audit.say(NO_RELAY, subject, "more than a minute")
 
 

@@ -8,25 +8,25 @@ from dataclasses import dataclass
 
 from starlette.exceptions import HTTPException
 
-from reliamq.ui.formats import sum_if_known
-from reliamq.ui.system.inventory import LOCAL, KnownService
-from reliamq.ui.system.losses import find_losses
-from reliamq.ui.system.problems import group_level, list_problems
-from reliamq.ui.system.results import (
-    NO_SENT_ROWS,
-    DataLoss,
-    GroupFlow,
+from reliamq.monitoring.ages import Age, group_age, outbox_age
+from reliamq.monitoring.assessment import (
+    STATES,
     Level,
-    ServiceProblem,
-    ServiceView,
-    SystemView,
+    Problem,
+    assess_service,
+    assess_unreadable,
+    group_level,
     rank,
     worst,
 )
-from reliamq.ui.system.summary import GroupKey, GroupSummary
+from reliamq.monitoring.summary import GroupKey, GroupSummary
+from reliamq.ui.formats import sum_if_known
+from reliamq.ui.system.inventory import LOCAL, KnownService
+from reliamq.ui.system.losses import find_losses
+from reliamq.ui.system.results import NO_SENT_ROWS, DataLoss, GroupFlow, ServiceProblem, ServiceView, SystemView
 from reliamq.ui.system.verification import NOT_CHECKED, Publisher
 
-__all__ = ["assemble", "focus_on"]
+__all__ = ["assemble", "focus_on", "list_system_ages"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +48,7 @@ def assemble(services: Sequence[KnownService]) -> SystemView:
     problems: list[ServiceProblem] = []
     views = []
     for publisher in publishers:
-        service = publisher.service
-        its_problems = list(
-            list_problems(service, [each.figures for each in groups if each.reporter is service], owners)
-        )
+        its_problems = _list_problems(publisher.service, groups, owners)
         problems += its_problems
         views.append(_describe_service(publisher, its_problems, flows, losses))
 
@@ -61,6 +58,46 @@ def assemble(services: Sequence[KnownService]) -> SystemView:
         sorted(views, key=lambda view: (rank(view.level), view.name)),
         sorted(flows, key=lambda flow: (flow.is_idle, rank(flow.level), flow.topic, flow.group)),
     )
+
+
+def _list_problems(
+    service: KnownService, groups: Sequence[_Group], owners: Mapping[GroupKey, str]
+) -> list[ServiceProblem]:
+    if service.summary is None:
+        problems = [assess_unreadable(service.error, service.processes, has_dashboard=bool(service.url))]
+    else:
+        reported = [group.figures for group in groups if group.reporter is service]
+        problems = list(assess_service(service.summary, reported, owners))
+    return [ServiceProblem(each.level, service.name, each.text, each.step, _link(service, each)) for each in problems]
+
+
+def _link(service: KnownService, problem: Problem) -> str | None:
+    """Return the page of a service's dashboard for the next step."""
+    if problem.group is not None:
+        return service.link("group", topic=problem.group[0], group=problem.group[1])
+
+    links = {
+        "unreadable": service.link(),
+        "read-errors": service.link(),
+        "partly-reconciled": service.link("reconciliation"),
+        **dict.fromkeys(STATES, service.link("reconciliation", state=problem.code)),
+        "dead-letters": service.link("failures"),
+        "parked": service.link("failures", place="parked"),
+    }
+    return links.get(problem.code)
+
+
+def list_system_ages(services: Sequence[KnownService]) -> Iterator[Age]:
+    """Yield the ages of all services. A group appears once more for each service that has measured it."""
+    yield from (group_age(group.figures) for group in _list_groups(services) if group.figures.group)
+
+    for service in services:
+        summary = service.summary
+        yield outbox_age(f"the outbox of service '{service.name}'", summary.outbox_oldest_seconds if summary else None)
+        if summary is not None:
+            measured = [group for group in summary.groups if group.is_age_estimated or group.oldest_seconds]
+            yield from map(group_age, measured)
+            yield from (Age(f"{subject} in service '{service.name}'", doubt=doubt) for subject, doubt in summary.gaps)
 
 
 def focus_on(view: SystemView, name: str) -> SystemView:

@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from reliamq.monitoring.assessment import Level, rank, worst
 from reliamq.ui.system.layout import Layout, Slot, arrange
-from reliamq.ui.system.results import GroupFlow, Level, ServiceView, SystemView, rank, worst
+from reliamq.ui.system.results import GroupFlow, ServiceView, SystemView
 
 __all__ = ["Diagram", "build_diagram"]
 

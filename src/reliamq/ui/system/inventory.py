@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from reliamq.deployment.registry.processes import RegisteredService
+from reliamq.monitoring.summary import GroupKey, ProcessSummary, ServiceSummary
 from reliamq.ui.system.peers import Peer
 from reliamq.ui.system.registry import summarize_processes
-from reliamq.ui.system.summary import GroupKey, ProcessSummary, ServiceSummary
 from reliamq.ui.text import page_link
 
 __all__ = ["LOCAL", "KnownService", "list_services"]

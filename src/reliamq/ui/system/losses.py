@@ -7,10 +7,11 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
-from reliamq.ui.formats import abbreviate
+from reliamq.monitoring.assessment import rank, worst
+from reliamq.monitoring.summary import GroupKey
+from reliamq.runtime.text import abbreviate
 from reliamq.ui.system.inventory import KnownService
-from reliamq.ui.system.results import DataLoss, RepairDuty, Verdict, rank, worst
-from reliamq.ui.system.summary import GroupKey
+from reliamq.ui.system.results import DataLoss, RepairDuty, Verdict
 from reliamq.ui.system.verification import Publisher
 
 __all__ = ["find_losses"]

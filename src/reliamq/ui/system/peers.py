@@ -17,12 +17,12 @@ import anyio
 from pydantic import TypeAdapter, ValidationError
 
 from reliamq.history.storage.remote.protocol import MAX_HOPS, EvidenceAnswer, SummaryQuery
+from reliamq.monitoring.summary import MAX_CHARACTERS, MAX_SERVICES, ServiceSummary
 from reliamq.settings import ServiceSettings
 from reliamq.settings.services import check_dashboard_url
 from reliamq.spi import MissingExtra, ReliamqError
 from reliamq.telemetry import otel
 from reliamq.ui.background import BackgroundTasks
-from reliamq.ui.system.summary import MAX_CHARACTERS, MAX_SERVICES, ServiceSummary
 
 __all__ = ["Peer", "PeerReader", "request_summary", "summary_answer"]
 

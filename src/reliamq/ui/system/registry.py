@@ -10,9 +10,9 @@ from reliamq.brokers import brokers_of
 from reliamq.deployment.registry.processes import RegisteredService, read_registered_services
 from reliamq.deployment.registry.service import identify_service, share_origin
 from reliamq.deployment.registry.sessions import has_metadata
+from reliamq.monitoring.summary import ProcessSummary
 from reliamq.spi import ReliamqError
 from reliamq.ui.background import describe_cause, with_timeout
-from reliamq.ui.system.summary import ProcessSummary
 
 __all__ = ["Registry", "read_registry", "summarize_processes"]
 

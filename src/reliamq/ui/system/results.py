@@ -6,39 +6,24 @@ URLs of this service's own pages are relative.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Literal, get_args
+from typing import Literal
 
-from reliamq.ui.formats import abbreviate, format_count
-from reliamq.ui.system.summary import ProcessSummary
+from reliamq.monitoring.assessment import Level
+from reliamq.monitoring.summary import ProcessSummary
+from reliamq.runtime.text import abbreviate, format_count
 
 __all__ = [
     "NO_SENT_ROWS",
     "DataLoss",
     "GroupFlow",
-    "Level",
     "RepairDuty",
     "ServiceProblem",
     "ServiceView",
     "SystemView",
     "Verdict",
-    "rank",
-    "worst",
 ]
-
-Level = Literal["critical", "warning", "unknown", "ok"]
-LEVELS = get_args(Level)
-
-
-def rank(level: Level) -> int:
-    """Return a sort key that puts the worst level first."""
-    return LEVELS.index(level)
-
-
-def worst(levels: Iterable[Level]) -> Level:
-    return min(levels, key=rank, default="ok")
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from reliamq.monitoring.assessment import STATES
+from reliamq.monitoring.summary import GroupCounts, GroupKey, VerificationSummary
 from reliamq.ui.system.inventory import KnownService
-from reliamq.ui.system.results import Level, Verdict
-from reliamq.ui.system.summary import GroupCounts, GroupKey, VerificationSummary
+from reliamq.ui.system.results import Verdict
 
-__all__ = ["NOT_CHECKED", "STATES", "Publisher"]
+__all__ = ["NOT_CHECKED", "Publisher"]
 
-STATES: Mapping[str, Level] = {"missing": "critical", "diverged": "warning", "unknown": "warning"}
 NOT_CHECKED = Verdict("unknown", "not checked")
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from reliamq import Tenant
+from reliamq.monitoring.summary import GroupCounts, GroupSummary, ServiceSummary, VerificationSummary
 from reliamq.ui import Page
 from reliamq.ui.system.assembly import assemble
 from reliamq.ui.system.inventory import list_services
 from reliamq.ui.system.peers import Peer
 from reliamq.ui.system.results import SystemView
-from reliamq.ui.system.summary import GroupCounts, GroupSummary, ServiceSummary, VerificationSummary
 from tests.core.history.reconciling import Service
 from tests.core.history.test_noticed_losses import record_loss
 from tests.integrations.ui.conftest import client_of, poll_page

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 
 import pytest
 
+from reliamq.monitoring.summary import GroupCounts, GroupSummary
 from reliamq.ui.system.assembly import assemble
 from reliamq.ui.system.inventory import list_services
 from reliamq.ui.system.peers import Peer
-from reliamq.ui.system.summary import GroupCounts, GroupSummary
 from tests.integrations.ui.system_page.test_banner import BILLING, LOST_AT, MISSING, SHOP, view_of
 from tests.integrations.ui.system_page.test_partial_knowledge import registered
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from reliamq.deployment.registry.processes import RegisteredService
+from reliamq.monitoring.summary import GroupSummary, ServiceSummary
 from reliamq.ui.system.assembly import assemble
 from reliamq.ui.system.diagram import build_diagram
 from reliamq.ui.system.inventory import list_services
-from reliamq.ui.system.summary import GroupSummary, ServiceSummary
 from tests.integrations.ui.system_page.test_banner import BILLING, SHOP, VERIFIED, duties, view_of
 
 TOPICS = ["coupons", "orders"]

@@ -176,7 +176,7 @@ class EvidenceAnswer:
         missing_tables: The tables that the query needed, and that do not exist.
         processed: The expiry time by message id, or None if the table does not exist.
         notices: None if they cannot be read.
-        summary: A `reliamq.ui.system.summary.ServiceSummary`, which only the original caller validates.
+        summary: A `reliamq.monitoring.summary.ServiceSummary`, which only the original caller validates.
         summary_error: Why there is no summary.
         last_loss_at: When the service last noticed a loss of data. None if it never has, and from version 0.3.
         is_peer_token: Whether the caller has used `ui.peer_token`. None from a version without that setting.

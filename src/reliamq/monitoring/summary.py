@@ -1,7 +1,7 @@
-"""What a dashboard tells other services about its own: names and figures, and nothing from any message.
+"""The state of a service as the assessment reads it: names and figures, and nothing from any message.
 
-Services are upgraded separately. So unknown fields are ignored, and a new field needs a default. The limits keep a
-faulty peer from breaking the page that shows it.
+Dashboards send it to each other, and are upgraded separately. So unknown fields are ignored, and a new field needs a
+default. The limits keep a faulty peer from breaking the page that shows it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ from typing import Annotated
 
 from pydantic import AfterValidator, AwareDatetime, Field
 
+from reliamq.monitoring.findings import known_lag
+from reliamq.spi import GroupStatus
+
 __all__ = [
     "MAX_SERVICES",
     "FindingSummary",
@@ -21,6 +24,7 @@ __all__ = [
     "ProcessSummary",
     "ServiceSummary",
     "VerificationSummary",
+    "summarize_group",
 ]
 
 MAX_SERVICES = 100
@@ -45,6 +49,7 @@ class GroupSummary:
         is_own: Whether the service has its handlers.
         oldest_seconds: The age of its oldest pending message, or 0 if there is none.
         is_undeclared: Whether the broker has responded, and lacks the group.
+        is_age_estimated: Whether a message may be older than `oldest_seconds`.
     """
 
     topic: Text
@@ -56,6 +61,7 @@ class GroupSummary:
     consumers: Number | None = None
     is_paused: bool = False
     is_undeclared: bool = False
+    is_age_estimated: bool = False
 
     @property
     def key(self) -> GroupKey:
@@ -129,6 +135,7 @@ class ServiceSummary:
         broker_loss: When it last noticed that a broker had lost data.
         errors: Says what its dashboard has not read.
         peers: The name and the URL of each entry in its setting `services`. The URL is empty for a `database`.
+        gaps: The topics, groups and brokers whose messages are in none of its figures, each with the reason.
     """
 
     name: Text
@@ -145,7 +152,22 @@ class ServiceSummary:
     findings: Annotated[list[FindingSummary], LIMITED] = field(default_factory=list)
     errors: Annotated[list[Text], LIMITED] = field(default_factory=list)
     peers: Annotated[list[tuple[Text, Text]], LIMITED] = field(default_factory=list)
+    gaps: Annotated[list[tuple[Text, Text]], LIMITED] = field(default_factory=list)
 
     @property
     def own_groups(self) -> list[GroupSummary]:
         return [group for group in self.groups if group.is_own]
+
+
+def summarize_group(status: GroupStatus) -> GroupSummary:
+    """Return the figures of a group. An estimate that has found nothing is unknown."""
+    is_age_estimated = "oldest_seconds" in status.estimates
+    return GroupSummary(
+        status.topic,
+        status.group,
+        lag=known_lag(status),
+        oldest_seconds=status.oldest_seconds if is_age_estimated else status.oldest_seconds or 0,
+        dead_letters=None if not status.dead_letters and "dead_letters" in status.estimates else status.dead_letters,
+        consumers=None if "members" in status.estimates else len(status.members),
+        is_age_estimated=is_age_estimated,
+    )
