@@ -44,7 +44,7 @@ class FastClient(PatchedClient):
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
-        # The client validates every character of every name, which takes a fifth of the time of consuming
+        # The client validates every character of every name, which takes a tenth of the time of consuming
         lines = raw.decode("latin-1").removesuffix("\r\n")
         if not _are_clean(lines):
             is_status = b"Nats-Pending-Bytes" in raw  # every expired pull of a quiet partition ends with the same one
