@@ -8,7 +8,7 @@ from typing import Any
 from reliamq.asyncapi.compatibility import SchemaComparison, resolve
 from reliamq.asyncapi.document import KEYS, UPCASTS
 from reliamq.spi.messages import JSON
-from reliamq.topics.key_samples import NO_KEY, KeySample
+from reliamq.topics.keys.samples import NO_KEY, KeySample
 
 __all__ = ["breaking_changes", "uncompared_keys"]
 

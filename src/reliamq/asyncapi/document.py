@@ -13,8 +13,8 @@ from reliamq.asyncapi.schemas import Model, generate_schemas
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
 from reliamq.topics.formats import JSON_FORMAT
-from reliamq.topics.key_samples import sample_key
-from reliamq.topics.reading import MessageType
+from reliamq.topics.keys.samples import sample_key
+from reliamq.topics.reading.reader import MessageType
 
 __all__ = ["KEYS", "UPCASTS", "document_of"]
 

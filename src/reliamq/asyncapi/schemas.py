@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import from_json, to_json
 
-from reliamq.topics.classes import core_schema_of
+from reliamq.topics.models.classes import core_schema_of
 
 __all__ = ["generate_schemas"]
 
@@ -19,7 +19,7 @@ Model: TypeAlias = type
 class _AsyncApiSchemaGenerator(GenerateJsonSchema):
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
         result = super().generate_inner(schema)
-        keywords = (schema.get("metadata") or {}).get("reliamq_keywords")  # see reliamq.topics.struct_schema
+        keywords = (schema.get("metadata") or {}).get("reliamq_keywords")  # see reliamq.topics.models.struct_schema
         return result | keywords if keywords else result
 
     def typed_dict_schema(self, schema: Any) -> JsonSchemaValue:

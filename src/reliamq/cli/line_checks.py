@@ -14,10 +14,10 @@ from typing import Any
 
 from pydantic import AliasChoices, AliasPath, BaseModel, RootModel, TypeAdapter
 
-from reliamq.topics.changes import first_change
-from reliamq.topics.classes import field_names_of, is_model_class, is_struct
-from reliamq.topics.exact_json import dump_exact, parse_float
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.json.changes import first_change
+from reliamq.topics.json.exact import dump_exact, parse_float
+from reliamq.topics.models.classes import field_names_of, is_model_class, is_struct
+from reliamq.topics.models.schema_lookup import Position
 
 __all__ = ["parse_line"]
 

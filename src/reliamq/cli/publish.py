@@ -37,7 +37,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
 from reliamq.topics import Topic, type_name
-from reliamq.topics.classes import field_names_of, is_model_class, is_struct
+from reliamq.topics.models.classes import field_names_of, is_model_class, is_struct
 from reliamq.topics.topic import new_message_id
 
 __all__ = ["publish"]

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from reliamq.spi import Message
 from reliamq.topics import Topic
-from reliamq.topics.key_fields import read_key_fields, wire_names
+from reliamq.topics.keys.fields import read_key_fields, wire_names
 from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["KeyCheck"]

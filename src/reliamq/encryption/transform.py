@@ -15,7 +15,7 @@ from reliamq.encryption.keys import KEY_ID, KeyCache, KeysUnavailable
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.retrying import retry
 from reliamq.spi import EffectBusy, InvalidMessage, Message, Undecodable
-from reliamq.topics.classes import field_names_of
+from reliamq.topics.models.classes import field_names_of
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
 from reliamq.topics.transforms import ENCRYPTED_TYPE, WRAPPED_TYPES, NotDeployed, Transform
 

@@ -15,8 +15,8 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.spi import EffectBusy, Message, Undecodable
 from reliamq.topics import Topic
 from reliamq.topics.bodies import OmittedBody
-from reliamq.topics.exact_json import dump_exact
 from reliamq.topics.formats import JSON_FORMAT
+from reliamq.topics.json.exact import dump_exact
 from reliamq.topics.transforms import CLAIM_CHECK_TYPE
 
 __all__ = ["MAX_SHOWN_BYTES", "ShownBody", "has_codec", "show_body", "show_body_offline"]

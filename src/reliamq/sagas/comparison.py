@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from reliamq.topics.round_trip import is_equal
+from reliamq.topics.models.round_trip import is_equal
 
 __all__ = ["changed_fields"]
 

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from reliamq.sagas.records import SagaTimeout
 from reliamq.sagas.state import StateCodec
 from reliamq.topics import Topic
-from reliamq.topics.json import JsonSerializer
+from reliamq.topics.json.model_serializer import JsonSerializer
 
 __all__ = ["Definition", "MessageFunction", "Phase", "Route", "TimeoutFunction"]
 

@@ -23,7 +23,7 @@ from reliamq.sagas.storage import InstanceStore
 from reliamq.spi import Message
 from reliamq.topics import type_name
 from reliamq.topics.derived_ids import active_run, content_of, derive_id, is_derived_id, timestamp_in, values_in
-from reliamq.topics.verified_json import VerifiedSerializer
+from reliamq.topics.json.verified_serializer import VerifiedSerializer
 
 __all__ = ["with_instance_ids"]
 

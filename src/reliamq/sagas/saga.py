@@ -21,7 +21,8 @@ from reliamq.spi import ConfigurationError, HandlerSignatureError, ReliamqError
 from reliamq.spi.arguments import NAME_CHARACTERS, check_name, check_time, check_whole_number, need
 from reliamq.topics import Topic, type_name
 from reliamq.topics.groups import SAGA_PREFIX
-from reliamq.topics.json import JsonSerializer, check_type
+from reliamq.topics.json.model_serializer import JsonSerializer
+from reliamq.topics.versions import check_type
 
 __all__ = ["Saga", "SagaInstance"]
 

@@ -10,7 +10,7 @@ from pydantic_core import from_json, to_json
 
 from reliamq.sagas.comparison import changed_fields
 from reliamq.spi.arguments import shown
-from reliamq.topics.json import JsonSerializer
+from reliamq.topics.json.model_serializer import JsonSerializer
 
 __all__ = [
     "MAX_STATE_BYTES",

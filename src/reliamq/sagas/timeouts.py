@@ -12,7 +12,8 @@ from reliamq.sagas.records import stored_id
 from reliamq.sagas.state import NewerState, forbidden_field, lost_fields
 from reliamq.topics import new_message_id
 from reliamq.topics.derived_ids import active_run, named_id
-from reliamq.topics.json import TYPE_CHARACTERS, JsonSerializer
+from reliamq.topics.json.model_serializer import JsonSerializer
+from reliamq.topics.versions import TYPE_CHARACTERS
 
 __all__ = ["derive_from_timeout", "load_timeout", "new_timeout_id", "timeout_key", "timeout_type"]
 

@@ -15,8 +15,8 @@ from reliamq.serializers.writers import FetchingFormat
 from reliamq.spi import ConfigurationError
 from reliamq.topics import Topic
 from reliamq.topics.formats import JSON_FORMAT
-from reliamq.topics.json import JsonSerializer
-from reliamq.topics.round_trip import schema_nodes
+from reliamq.topics.json.model_serializer import JsonSerializer
+from reliamq.topics.models.round_trip import schema_nodes
 
 __all__ = ["JsonSchemaFormat", "with_references"]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from reliamq.spi import Message, message_from_attributes
 from reliamq.spi.messages import JSON, is_structured, structured_content_type, why_unreadable
-from reliamq.topics.exact_json import dump_exact, load_exact
+from reliamq.topics.json.exact import dump_exact, load_exact
 
 __all__ = ["OmittedBody", "as_utf8", "parse_body", "parse_structured_event"]
 

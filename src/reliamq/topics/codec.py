@@ -22,12 +22,11 @@ from reliamq.telemetry.errors import mark_safe
 from reliamq.topics.binding import TopicBinding
 from reliamq.topics.external import CloudEvents, Plain
 from reliamq.topics.formats import Format
-from reliamq.topics.json import check_type
-from reliamq.topics.reading import Reader
+from reliamq.topics.reading.reader import Reader
 from reliamq.topics.resources import Resource, Resources
 from reliamq.topics.serializer import SerializerFactory
 from reliamq.topics.transforms import CLAIM_CHECK_TYPE, ENCRYPTED_TYPE, WRAPPED_TYPES, WRAPPERS, Transform, Wrapper
-from reliamq.topics.versions import Upcast
+from reliamq.topics.versions import Upcast, check_type
 
 __all__ = ["Codec"]
 

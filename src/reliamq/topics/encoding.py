@@ -21,7 +21,7 @@ from reliamq.topics.correlation import current_cause, inherit_ids, with_correlat
 from reliamq.topics.derived_ids import current_run
 from reliamq.topics.external import CloudEvents, Plain, encode_key
 from reliamq.topics.namespaces import Namespaces
-from reliamq.topics.reading import Reader
+from reliamq.topics.reading.reader import Reader
 from reliamq.topics.tenant import of_tenant
 from reliamq.topics.typed import Key
 

@@ -15,7 +15,7 @@ from reliamq.spi import Message
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import MAX_ID_CHARACTERS
 from reliamq.topics.formats import JSON_FORMAT, Format
-from reliamq.topics.json import TYPE_CHARACTERS, type_name
+from reliamq.topics.versions import TYPE_CHARACTERS, type_name
 
 __all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "encode_key"]
 

@@ -9,7 +9,7 @@ from reliamq.settings import Settings
 from reliamq.spi import Message
 from reliamq.spi.messages import JSON
 from reliamq.topics.bodies import parse_body
-from reliamq.topics.exact_json import dump_exact
+from reliamq.topics.json.exact import dump_exact
 
 __all__ = ["JSON_FORMAT", "Format", "FoundType", "JsonFormat"]
 

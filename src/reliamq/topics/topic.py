@@ -27,7 +27,6 @@ from reliamq.topics.correlation import with_correlation_id
 from reliamq.topics.delay import due_header
 from reliamq.topics.encoding import encode, new_message_id
 from reliamq.topics.external import CloudEvents, Plain
-from reliamq.topics.json import check_type, type_name
 from reliamq.topics.namespaces import SINGLE_NAMESPACE
 from reliamq.topics.options import (
     ClaimCheckOption,
@@ -38,10 +37,10 @@ from reliamq.topics.options import (
     checked_groups,
     checked_source,
 )
-from reliamq.topics.reading import Reader
+from reliamq.topics.reading.reader import Reader
 from reliamq.topics.serializer import Serializer
 from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
-from reliamq.topics.versions import Upcast
+from reliamq.topics.versions import Upcast, check_type, type_name
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 

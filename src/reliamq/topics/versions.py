@@ -8,17 +8,35 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from pydantic import BaseModel
+
 from reliamq.spi import ConfigurationError, Message
 from reliamq.spi.arguments import need, shown
-from reliamq.topics.classes import MODEL_KINDS, is_model_class
 from reliamq.topics.formats import Format
-from reliamq.topics.json import check_type, type_name
+from reliamq.topics.models.classes import MODEL_KINDS, is_model_class
 
-__all__ = ["Upcast", "Upcasts", "message"]
+__all__ = ["TYPE_CHARACTERS", "Upcast", "Upcasts", "check_type", "message", "type_name"]
+
+TYPE_CHARACTERS = 255  # the width of the outbox column
 
 M = TypeVar("M")
 Upcast = Callable[[dict[str, Any]], dict[str, Any] | tuple[str | type[Any], dict[str, Any]]]
 """Takes the JSON body of a message. Returns the body for the current model, or a new type and its body."""
+
+
+def type_name(model: type[Any]) -> str:
+    """Return the message type of a model: the name from `@message` or `__message_type__`, or else the class name.
+
+    A Protobuf class has its full name, such as `shop.Order`.
+    """
+    descriptor = None if issubclass(model, BaseModel) else getattr(model, "DESCRIPTOR", None)
+    return getattr(model, "__message_type__", getattr(descriptor, "full_name", model.__name__))
+
+
+def check_type(what: str, name: object) -> None:
+    """Raise `ConfigurationError` about the parameter `what` unless `name` is a valid message type."""
+    is_valid = isinstance(name, str) and name.isprintable() and 0 < len(name) <= TYPE_CHARACTERS
+    need(is_valid, what, f"1 to {TYPE_CHARACTERS} printable characters", name)
 
 
 def message(*, type: str) -> Callable[[builtins.type[M]], builtins.type[M]]:

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, create_model
 
 from reliamq.sagas.state import MAX_STATE_BYTES, NewerState, StateCodec, serialize_checked
 from reliamq.sagas.timeouts import load_timeout
-from reliamq.topics.json import JsonSerializer
+from reliamq.topics.json.model_serializer import JsonSerializer
 
 MODELS = 60
 seeded = pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 10)]])

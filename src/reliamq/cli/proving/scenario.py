@@ -29,7 +29,7 @@ from reliamq.settings import OutboxSettings, ReconcileSettings, RelaySettings, W
 from reliamq.settings.model import load_command_settings
 from reliamq.spi import Backend, ConfigurationError, Delivery, GroupSpec, TopicSpec
 from reliamq.topics import Topic
-from reliamq.topics.exact_json import ExactFloat
+from reliamq.topics.json.exact import ExactFloat
 
 GROUP = "accounting"
 RETRY = Backoff(attempts=50, first=timedelta(milliseconds=50), ceiling=timedelta(seconds=1))

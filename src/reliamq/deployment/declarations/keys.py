@@ -8,7 +8,7 @@ from typing import Any
 from reliamq.deployment.registry.entries import Registration
 from reliamq.spi import Finding, Severity
 from reliamq.topics import Topic
-from reliamq.topics.key_fields import read_key_fields, wire_names
+from reliamq.topics.keys.fields import read_key_fields, wire_names
 
 __all__ = ["describe_different_keys", "describe_unkeyed_publisher", "find_different_keys", "key_fields_of"]
 

@@ -16,7 +16,7 @@ from reliamq.serializers.avro.logical import TimeType, logical_type_of
 from reliamq.serializers.avro.matching import best_matches, full_names, match_fields, unqualified
 from reliamq.serializers.avro.schemas import NAMED_KINDS, AvroType, kind_of, name_of
 from reliamq.serializers.avro.tagged import TAGGED_TYPES, Branch, Meaning, Record, Symbol
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.models.schema_lookup import Position
 
 __all__ = ["Decoder", "Incompatible"]
 

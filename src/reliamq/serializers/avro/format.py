@@ -22,9 +22,9 @@ from reliamq.serializers.writers import FetchingFormat, shortened
 from reliamq.spi import ConfigurationError, Message
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import FoundType
-from reliamq.topics.round_trip import first_loss
-from reliamq.topics.schema_lookup import Position
-from reliamq.topics.unions import UnionCheck
+from reliamq.topics.models.round_trip import first_loss
+from reliamq.topics.models.schema_lookup import Position
+from reliamq.topics.models.unions import UnionCheck
 
 __all__ = ["AvroFormat"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 
 from reliamq.serializers.avro.tagged import Branch, Record
-from reliamq.topics.schema_lookup import Member, Position
+from reliamq.topics.models.schema_lookup import Member, Position
 
 __all__ = ["rank_members"]
 

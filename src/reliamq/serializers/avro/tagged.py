@@ -9,7 +9,7 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from reliamq.serializers.avro.logical import LogicalType
-from reliamq.topics.aliases import AliasedFields
+from reliamq.topics.reading.aliases import AliasedFields
 
 __all__ = ["TAGGED_TYPES", "Branch", "Encoded", "Meaning", "Record", "Symbol"]
 

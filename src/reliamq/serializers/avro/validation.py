@@ -19,9 +19,9 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from reliamq.serializers.avro.logical import TimeType
 from reliamq.serializers.avro.members import rank_members
 from reliamq.serializers.avro.tagged import Branch, Encoded, Record, Symbol
-from reliamq.topics.json import summarize_errors
-from reliamq.topics.round_trip import values_in
-from reliamq.topics.schema_lookup import TIME_TYPES, Member, Position
+from reliamq.topics.json.model_serializer import summarize_errors
+from reliamq.topics.models.round_trip import values_in
+from reliamq.topics.models.schema_lookup import TIME_TYPES, Member, Position
 
 __all__ = ["validate", "validate_tagged"]
 

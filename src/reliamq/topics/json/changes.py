@@ -14,9 +14,9 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from reliamq.topics.classes import field_names_of, sequence_fields_of
-from reliamq.topics.json import NO_NAN
-from reliamq.topics.round_trip import is_equal, is_non_finite
+from reliamq.topics.json.model_serializer import NO_NAN
+from reliamq.topics.models.classes import field_names_of, sequence_fields_of
+from reliamq.topics.models.round_trip import is_equal, is_non_finite
 
 __all__ = ["SCALARS", "Change", "first_change"]
 

@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from reliamq.spi.messages import JSON
-from reliamq.topics.changes import first_change
-from reliamq.topics.json import NO_NAN, check_limits
-from reliamq.topics.round_trip import is_non_finite, values_in
+from reliamq.topics.json.changes import first_change
+from reliamq.topics.json.model_serializer import NO_NAN, check_limits
+from reliamq.topics.models.round_trip import is_non_finite, values_in
 
 __all__ = ["VerifiedSerializer", "as_null"]
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic_core import SchemaValidator
 
-from reliamq.topics.classes import core_schema_of
-from reliamq.topics.round_trip import schema_nodes
+from reliamq.topics.models.classes import core_schema_of
+from reliamq.topics.models.round_trip import schema_nodes
 
 __all__ = ["TIME_TYPES", "Member", "Position"]
 

@@ -77,7 +77,7 @@ def core_schema_of(model: type) -> CoreSchema:
     if issubclass(model, BaseModel):
         return model.__pydantic_core_schema__
     if is_struct(model):
-        from reliamq.topics.struct_schema import describe_struct
+        from reliamq.topics.models.struct_schema import describe_struct
 
         return describe_struct(model)
     return adapter_of(cast(type, model)).core_schema

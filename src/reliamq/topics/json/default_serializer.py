@@ -7,10 +7,10 @@ from typing import TypeAlias
 from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError
-from reliamq.topics.classes import is_struct
-from reliamq.topics.dataclass_json import DataclassSerializer
-from reliamq.topics.json import JsonSerializer
-from reliamq.topics.verified_json import VerifiedSerializer
+from reliamq.topics.json.dataclass_serializer import DataclassSerializer
+from reliamq.topics.json.model_serializer import JsonSerializer
+from reliamq.topics.json.verified_serializer import VerifiedSerializer
+from reliamq.topics.models.classes import is_struct
 
 __all__ = ["DefaultSerializer", "create_default_serializer"]
 
@@ -30,7 +30,7 @@ def create_default_serializer(topic: str, model: type, *, has_serializer: bool) 
 
     try:
         if is_struct(model):
-            from reliamq.topics.struct_json import StructSerializer
+            from reliamq.topics.json.struct_serializer import StructSerializer
 
             return StructSerializer(model)
         return DataclassSerializer(model)

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from reliamq.topics.changes import SCALARS
-from reliamq.topics.round_trip import is_equal, schema_nodes, values_in
-from reliamq.topics.struct_schema import describe_struct
-from reliamq.topics.verified_json import VerifiedSerializer, as_null
+from reliamq.topics.json.changes import SCALARS
+from reliamq.topics.json.verified_serializer import VerifiedSerializer, as_null
+from reliamq.topics.models.round_trip import is_equal, schema_nodes, values_in
+from reliamq.topics.models.struct_schema import describe_struct
 
 __all__ = ["StructSerializer"]
 

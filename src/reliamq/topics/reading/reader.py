@@ -15,17 +15,16 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import ConfigurationError, EffectBusy, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import JSON, is_structured, with_source
-from reliamq.topics.aliases import find_aliased
 from reliamq.topics.bodies import as_utf8, parse_structured_event
-from reliamq.topics.classes import MODEL_KINDS, is_model_class
-from reliamq.topics.default_serializer import DefaultSerializer, create_default_serializer
 from reliamq.topics.external import CloudEvents, InBody, Plain, encode_key
 from reliamq.topics.formats import JSON_FORMAT, Format
-from reliamq.topics.guesses import GuessCheck
-from reliamq.topics.json import check_type, type_name
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.json.default_serializer import DefaultSerializer, create_default_serializer
+from reliamq.topics.models.classes import MODEL_KINDS, is_model_class
+from reliamq.topics.models.schema_lookup import Position
+from reliamq.topics.reading.aliases import find_aliased
+from reliamq.topics.reading.guesses import GuessCheck
 from reliamq.topics.serializer import ModelSerializer
-from reliamq.topics.versions import Upcasts
+from reliamq.topics.versions import Upcasts, check_type, type_name
 
 __all__ = ["MessageType", "Reader"]
 

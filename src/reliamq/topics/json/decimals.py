@@ -16,9 +16,9 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 from pydantic_core import from_json
 
-from reliamq.topics.exact_json import ExactFloat, dump_exact, may_contain_floats, parse_float
-from reliamq.topics.round_trip import schema_nodes, values_in
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.json.exact import ExactFloat, dump_exact, may_contain_floats, parse_float
+from reliamq.topics.models.round_trip import schema_nodes, values_in
+from reliamq.topics.models.schema_lookup import Position
 
 __all__ = ["Validate", "with_exact_decimals"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.models.schema_lookup import Position
 
 __all__ = ["AliasedFields", "find_aliased"]
 

@@ -11,8 +11,8 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from reliamq.topics.round_trip import is_equal, values_in
-from reliamq.topics.schema_lookup import Position
+from reliamq.topics.models.round_trip import is_equal, values_in
+from reliamq.topics.models.schema_lookup import Position
 
 __all__ = ["UnionCheck"]
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from pydantic import PydanticUserError, ValidationError
 
-from reliamq.topics.classes import adapter_of
-from reliamq.topics.decimals import with_exact_decimals
-from reliamq.topics.json import summarize_errors
-from reliamq.topics.round_trip import schema_nodes
-from reliamq.topics.verified_json import VerifiedSerializer, as_null
+from reliamq.topics.json.decimals import with_exact_decimals
+from reliamq.topics.json.model_serializer import summarize_errors
+from reliamq.topics.json.verified_serializer import VerifiedSerializer, as_null
+from reliamq.topics.models.classes import adapter_of
+from reliamq.topics.models.round_trip import schema_nodes
 
 __all__ = ["DataclassSerializer"]
 

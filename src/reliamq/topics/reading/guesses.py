@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import Any
 
-from reliamq.topics.classes import core_schema_of, is_struct
-from reliamq.topics.exact_json import ExactFloat
-from reliamq.topics.round_trip import schema_nodes
-from reliamq.topics.schema_lookup import TIME_TYPES, Member, Position
+from reliamq.topics.json.exact import ExactFloat
+from reliamq.topics.models.classes import core_schema_of, is_struct
+from reliamq.topics.models.round_trip import schema_nodes
+from reliamq.topics.models.schema_lookup import TIME_TYPES, Member, Position
 
 __all__ = ["GuessCheck"]
 

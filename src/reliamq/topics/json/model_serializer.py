@@ -13,15 +13,13 @@ from pydantic import AliasChoices, BaseModel, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticSerializationError, from_json
 
-from reliamq.spi.arguments import need
 from reliamq.spi.messages import JSON
-from reliamq.topics.decimals import Validate, with_exact_decimals
-from reliamq.topics.round_trip import Traits, first_loss
-from reliamq.topics.unions import UnionCheck
+from reliamq.topics.json.decimals import Validate, with_exact_decimals
+from reliamq.topics.models.round_trip import Traits, first_loss
+from reliamq.topics.models.unions import UnionCheck
 
-__all__ = ["NO_NAN", "JsonSerializer", "check_limits", "check_type", "summarize_errors", "type_name"]
+__all__ = ["NO_NAN", "JsonSerializer", "check_limits", "summarize_errors"]
 
-TYPE_CHARACTERS = 255  # the width of the outbox column
 # A value of one of these types is valid if its field declares that type. Other types may contain invalid values.
 PLAIN_TYPES = frozenset({NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta})
 MAX_CACHED_COMBINATIONS = 1000
@@ -34,21 +32,6 @@ CAUSES_OF_LOSS = (
     f"{NO_NAN}; a secret is written as asterisks unless its field has a serializer; fields with exclude=True are "
     "omitted, and so are fields that only a subclass of the declared class has"
 )
-
-
-def type_name(model: type[Any]) -> str:
-    """Return the message type of a model: the name from `@message` or `__message_type__`, or else the class name.
-
-    A Protobuf class has its full name, such as `shop.Order`.
-    """
-    descriptor = None if issubclass(model, BaseModel) else getattr(model, "DESCRIPTOR", None)
-    return getattr(model, "__message_type__", getattr(descriptor, "full_name", model.__name__))
-
-
-def check_type(what: str, name: object) -> None:
-    """Raise `ConfigurationError` about the parameter `what` unless `name` is a valid message type."""
-    is_valid = isinstance(name, str) and name.isprintable() and 0 < len(name) <= TYPE_CHARACTERS
-    need(is_valid, what, f"1 to {TYPE_CHARACTERS} printable characters", name)
 
 
 class JsonSerializer:

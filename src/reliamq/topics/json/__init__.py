@@ -1,0 +1,1 @@
+"""The default serializers, which convert pydantic models, dataclasses and msgspec structs to JSON without loss."""

@@ -1,0 +1,1 @@
+"""Inspects the classes of messages, their schemas and their values."""

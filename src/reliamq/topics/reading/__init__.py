@@ -1,0 +1,1 @@
+"""Converts received messages to models."""
