@@ -109,9 +109,7 @@ class Guards:
             if "transaction" in effects and self.transactions is not None:
                 guards["transaction"] = await stack.enter_async_context(self.transactions())
             elif "transaction" in effects:
-                inbox = await stack.enter_async_context(self._open_inbox())
-                guards["transaction"] = inbox
-                guards |= {name: self.databases.native_guard(inbox, name) for name in self._connection_classes}
+                guards |= await stack.enter_async_context(self._open_inbox())
 
             if "transaction" in effects and self.has_inbox:
                 jobs.append(Job("inbox-cleaning", clean_inboxes, every=CLEANING_SECONDS))
@@ -216,7 +214,7 @@ class Guards:
             f"{describe_duration(worker.replay_horizon)} after that: a message could take effect twice. {fix}"
         )
 
-    def _open_inbox(self) -> AbstractAsyncContextManager[EffectGuard]:
+    def _open_inbox(self) -> AbstractAsyncContextManager[Mapping[str, EffectGuard]]:
         from reliamq.idempotency import TransactionGuard
         from reliamq.idempotency.inbox import limit_late_threads, use_session_factories
 

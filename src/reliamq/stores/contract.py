@@ -278,8 +278,8 @@ class Databases(ABC):
     @abstractmethod
     def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AbstractAsyncContextManager[EffectGuard]:
-        """Open the guard of `effects="transaction"`.
+    ) -> AbstractAsyncContextManager[Mapping[str, EffectGuard]]:
+        """Open the guards of `effects="transaction"`: "transaction" for sessions, and one for each connection class.
 
         Args:
             create_guard: Creates the guard of one database.
@@ -290,10 +290,6 @@ class Databases(ABC):
     @abstractmethod
     async def shrink_handler_pools(self, url: str, seconds: float) -> None:
         """Close the connections of `open_inbox` to a database that have been unused for this long, except the last."""
-
-    @abstractmethod
-    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
-        """Return the guard that passes native connections to effects, for a result of `open_inbox`."""
 
     @abstractmethod
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 
@@ -106,8 +106,9 @@ class SingleDatabase(Databases):
     @asynccontextmanager
     async def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AsyncIterator[EffectGuard]:
+    ) -> AsyncIterator[Mapping[str, EffectGuard]]:
         from reliamq.idempotency.inbox import add_native_drivers
+        from reliamq.idempotency.native_guard import NativeGuard
 
         async with self._open_database('effects="transaction"') as database:
             self._handler_pools = database
@@ -124,16 +125,12 @@ class SingleDatabase(Databases):
             if guard.commits is not None and self._shared is not None and not self.setup.hooks:
                 guard.commits.engine = self._shared
 
-            yield add_native_drivers(guard, sources)
+            inbox = add_native_drivers(guard, sources)
+            yield {"transaction": inbox, **{name: NativeGuard(inbox, name) for name in sources}}
 
     async def shrink_handler_pools(self, url: str, seconds: float) -> None:
         if self._handler_pools is not None:  # Django has its own connections
             await self._handler_pools.close_idle(seconds, keep=1)
-
-    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
-        from reliamq.idempotency.native_guard import NativeGuard
-
-        return NativeGuard(cast("TransactionGuard", inbox), connection_class)
 
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:
         from reliamq.idempotency import TransactionGuard

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from sqlalchemy import Connection, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -159,12 +159,12 @@ class TenantDatabases(Databases):
     @asynccontextmanager
     async def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AsyncIterator[EffectGuard]:
+    ) -> AsyncIterator[Mapping[str, EffectGuard]]:
         guard = TenantTransactions(
             self._directory, create_guard, in_threads=in_threads, connection_classes=connection_classes
         )
         try:
-            yield guard
+            yield {"transaction": guard, **{name: TenantNativeGuard(guard, name) for name in connection_classes}}
         finally:
             await guard.close()
 
@@ -172,9 +172,6 @@ class TenantDatabases(Databases):
         for database in {tenant_db.database for tenant_db in self._directory.current.values()}:
             if database.url == url:
                 await database.close_idle(seconds, keep=1)
-
-    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
-        return TenantNativeGuard(cast("TenantTransactions", inbox), connection_class)
 
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, idempotency.TransactionGuard]:
         return dict(guard.guards_by_tenant().items()) if isinstance(guard, TenantTransactions) else {}
