@@ -10,12 +10,12 @@ from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.fast_paths import fast_paths_of, for_each
 from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.partition import CommittedState
-from reliamq.logkit.partition_counts import check_partition_count, partition_findings
 from reliamq.parts.paging import pages_by_limit
 from reliamq.parts.rules import Audit, Rule
 from reliamq.runtime.text import describe_duration
 from reliamq.spi import ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 
+PARTITION_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 MISSING = ("existence", "missing", "declared", "It receives no messages.", "Start the application once.")
 UNDECLARED = "it has not been declared"
 PAYLOAD_RULE = Rule(
@@ -76,7 +76,7 @@ async def add_partitions(log: Log, topic: str, count: int, *, dry_run: bool) -> 
 
     A log needs no creation, and a group without stored progress reads it from the start, so one write does it all.
     """
-    check_partition_count(topic, count)
+    _check_partition_count(topic, count)
     while old := await read_declaration(log, topic):
         if dry_run or old.partitions >= count:
             return old.partitions
@@ -135,10 +135,37 @@ async def trim(log: Log, topic: str, partitions: Collection[int], now: float) ->
                 await log.trim(encode_name(topic), partition, position, now - declaration.retention)
 
 
+def _check_partition_count(topic: str, count: int) -> None:
+    """Raise ConfigurationError unless a topic can have this number of partitions."""
+    if count not in PARTITION_COUNTS:
+        allowed = ", ".join(map(str, PARTITION_COUNTS))
+        raise ConfigurationError(
+            f"topic '{topic}': this broker does not support {count} partitions; use one of {allowed}"
+        )
+
+
+def _partition_findings(topic: str, found: int, requested: int | None, *, reports_surplus: bool) -> Iterator[Finding]:
+    """Yield a note if a topic has another number of partitions than the application has explicitly requested."""
+    if requested is None or found == requested:
+        return
+
+    if found < requested:
+        why = "The number applies only to a new topic, so fewer workers than intended consume in parallel."
+        fix = f"Run: reliamq repartition MODULE:APP {topic} --partitions {requested}"
+    elif reports_surplus:
+        why = "A topic never loses partitions. Nothing is lost."
+        fix = "Set 'partitions' to the existing number."
+    else:
+        return
+
+    problem = f"the number of partitions is {found}, but should be {requested}"
+    yield Finding(Severity.NOTE, f"topic {topic}", "shares", str(found), str(requested), why, fix, problem=problem)
+
+
 def _check_partition_counts(topics: Sequence[TopicSpec]) -> None:
     for spec in topics:
         if spec.partitions is not None:
-            check_partition_count(spec.name, spec.partitions)
+            _check_partition_count(spec.name, spec.partitions)
 
 
 class LogStorage:
@@ -218,7 +245,7 @@ class LogStorage:
                 yield Finding(Severity.NOTE, f"topic {spec.name}", setting, str(found), str(required), why, fix)
 
         requested = spec.partitions or (self._partitions if self._is_explicit else None)
-        yield from partition_findings(
+        yield from _partition_findings(
             spec.name, declaration.partitions, requested, reports_surplus=spec.partitions != 1
         )
 

@@ -17,7 +17,6 @@ from reliamq.extensions import WorkerContext
 from reliamq.handlers import Handler
 from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import delete_expired_events
-from reliamq.history.recording.risks import describe_risks, record_risks
 from reliamq.history.storage.sources import Source, prepared_source
 from reliamq.maintenance import JobRun
 from reliamq.maintenance.deletion import delete_in_batches
@@ -28,6 +27,8 @@ from reliamq.stores.group_table.recording import DeclaredGroup, discovered_group
 from reliamq.stores.group_table.store import GroupTable
 from reliamq.stores.history_tables import FEATURE, is_unusable
 from reliamq.stores.optional_tables import log_unavailable
+from reliamq.stores.progress_table.notices import NoticeRows
+from reliamq.topics.derived_ids import RepeatRisk, risks_of
 
 __all__ = ["GroupRecorder", "clean_events"]
 
@@ -79,7 +80,7 @@ class GroupRecorder:
         """Record the groups if a refresh is due, or if a group, a risk or a tenant is new."""
         groups = [*self._declared(), *self._discovered]
         tenants = None if self._worker is None else set(await self._worker.databases.tenant_names())
-        scope = (len(groups), len(describe_risks(self._handlers)), tenants)
+        scope = (len(groups), len(_describe_risks(self._handlers)), tenants)
 
         if scope != self._recorded_scope or time.monotonic() >= self._recorded_at + REFRESH_SECONDS:
             self._errors = await self._record_everywhere(run.databases, groups)
@@ -127,7 +128,8 @@ class GroupRecorder:
         async def write(engine: AsyncEngine) -> None:
             source = Source(None, None, engine, databases.settings.tables)
             try:
-                await record_risks(source, self._handlers)
+                if self._handlers:  # only handlers send follow-up messages
+                    await NoticeRows(engine, source.tables).record(_describe_risks(self._handlers))
                 await GroupTable(engine, source.tables).record(groups)
             except Exception as error:
                 may_be_new_tenant = databases.has_tenants and lacks_table(error, "")
@@ -163,3 +165,17 @@ async def clean_events(run: JobRun) -> None:
             return 0
 
     await delete_in_batches(run, delete_batch, DELETE_CHUNK)
+
+
+def _describe_risks(handlers: Sequence[Handler]) -> set[tuple[str, RepeatRisk]]:
+    """Return each group with each risk of repeated follow-ups, by what its handlers declare and have done."""
+    risks: set[tuple[str, RepeatRisk]] = set()
+
+    for handler in handlers:
+        risks.update((handler.group, risk) for risk in risks_of(handler.topic, handler.group))
+        if handler.effects == "lease":
+            risks.add((handler.group, RepeatRisk.LEASE))
+        if handler.effects == "transaction" and handler.takes_list:
+            risks.add((handler.group, RepeatRisk.LIST))
+
+    return risks

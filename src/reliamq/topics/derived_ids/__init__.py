@@ -7,9 +7,16 @@ derivation is a stored format: a change would repeat the effects of every recove
 from reliamq.parts.identity import is_derived_id
 from reliamq.topics.derived_ids.content import content_of, values_in
 from reliamq.topics.derived_ids.hashing import derive_id, timestamp_in
-from reliamq.topics.derived_ids.hooks import hook_run
 from reliamq.topics.derived_ids.risks import RepeatRisk, risks_of
-from reliamq.topics.derived_ids.runs import HandlerRun, Origin, active_run, current_run, in_own_transaction, named_id
+from reliamq.topics.derived_ids.runs import (
+    HandlerRun,
+    Origin,
+    active_run,
+    current_run,
+    hook_run,
+    in_own_transaction,
+    named_id,
+)
 
 __all__ = [
     "HandlerRun",

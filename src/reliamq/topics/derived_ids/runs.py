@@ -1,4 +1,4 @@
-"""Decides what identifies each follow-up of one run of a transactional handler.
+"""Decides what identifies each follow-up of one run of a transactional handler, or of the dead-letter hooks.
 
 Too little would give two messages one id, and consumers would skip the second. Too much, such as a new serial number in
 the body, would give one message two ids. In doubt, a message gets a new id, and its group gets a `RepeatRisk`.
@@ -15,14 +15,14 @@ from itertools import count
 from typing import Any
 
 from reliamq.runtime.unprotected import IDS_BY_POSITION, warn_if_transactional
-from reliamq.spi import Delivery
+from reliamq.spi import DeadLetterRecord, Delivery
 from reliamq.topics.derived_ids.attribution import Attribution
 from reliamq.topics.derived_ids.content import content_of, listed_strings, values_in
 from reliamq.topics.derived_ids.hashing import derive_id, timestamp_in
 from reliamq.topics.derived_ids.risks import RepeatRisk
 from reliamq.topics.tenant import TENANT_HEADER
 
-__all__ = ["HandlerRun", "Origin", "Parts", "active_run", "current_run", "in_own_transaction", "named_id"]
+__all__ = ["HandlerRun", "Origin", "active_run", "current_run", "hook_run", "in_own_transaction", "named_id"]
 
 Parts = tuple[str | bytes, ...]
 
@@ -191,3 +191,24 @@ def _sync_form(transaction: Any) -> object:
 
 def _digest(content: bytes) -> bytes:
     return blake2b(content, digest_size=16).digest()
+
+
+class _HookRun(HandlerRun):
+    """Hooks have no transaction, so a second run may send only the rest. Only its content identifies a message."""
+
+    def owns(self, transaction: Any) -> bool:
+        return False
+
+    def id_by_name(self, names: Parts) -> None:
+        return None
+
+
+def hook_run(record: DeadLetterRecord) -> HandlerRun | None:
+    """Return the run of all hooks for one dead letter, or None if their messages need new ids."""
+    message = record.message
+    if message.only_group is not None:  # each replay that fails is a new failure, and nothing tells two of them apart
+        return None
+
+    # A record does not show whether its topic is encrypted
+    origin = Origin(message.topic, f"{record.group}/hooks", "", takes_list=False, is_encrypted=True, risks=set())
+    return _HookRun(origin, [Delivery(message)], resource=None)
