@@ -28,8 +28,8 @@ from reliamq_rabbitmq.catalog.maintenance import (
     borrow_connections,
 )
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists
+from reliamq_rabbitmq.consuming.member_list import JSON, NO_HEADERS
 from reliamq_rabbitmq.consuming.reports import ConsumerReport, PartitionReport, status_request
-from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool

@@ -33,7 +33,7 @@ from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import ReplayRequest, SentRows
-from reliamq.outbox.sequence import SequenceGuard
+from reliamq.outbox.sequence import SequenceCheck
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -94,7 +94,7 @@ class SqlOutboxStore:
         self._linger = Linger(engine.dialect.name, tables)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
-        self._sequence = SequenceGuard(engine, self._tables)
+        self._sequence = SequenceCheck(engine, self._tables)
 
         self._idle = True
         self._has_peeked = False

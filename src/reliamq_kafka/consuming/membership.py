@@ -38,7 +38,6 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
-from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.group_consumers import (
     call_with_timeout,
     create_group_consumer,
@@ -53,6 +52,7 @@ from reliamq_kafka.wire.private.fetching import known_positions
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
 from reliamq_kafka.wire.shared_fetch import WAIT_SECONDS
+from reliamq_kafka.wire.truncation import TruncationDetector
 
 __all__ = ["Membership"]
 
@@ -133,9 +133,9 @@ class Membership(Presence):
         self._name = group
         self._workload = workload
         self.windows: dict[int, PartitionWindow] = {}
-        self._guard = FetchGuard(admin, topic)
+        self._detector = TruncationDetector(admin, topic)
         self.commits = OffsetCommitter(
-            admin, settings, topic, self._group, self.windows, anchor=self._guard.anchor, reopen=self._reopen
+            admin, settings, topic, self._group, self.windows, anchor=self._detector.anchor, reopen=self._reopen
         )
         self.rebalancing = False
         self.assignments = 0
@@ -185,7 +185,7 @@ class Membership(Presence):
         account = buffer_account()
         try:
             self.read_ahead = ReadAhead(
-                consumer, QuietFetches(consumer, self._admin, self._guard), self.windows, account
+                consumer, QuietFetches(consumer, self._admin, self._detector), self.windows, account
             )
             consumer.on_fetch = self.read_ahead.fetch
             self._should_poll = consumer.has_news
@@ -193,7 +193,7 @@ class Membership(Presence):
             await call_with_timeout(self._settings, self._group, join_group(consumer, self._topic, listener))
             self.commits.attach(consumer)
             self.joined = True
-            consumer.screen = self._guard.screen
+            consumer.screen = self._detector.screen
             observe_heartbeats(consumer, self._record_heartbeat)
             await self._fetch_until_idle(consumer, self.read_ahead)
         finally:
@@ -266,7 +266,7 @@ class Membership(Presence):
 
     async def _check_for_rollback(self) -> None:
         """Reopen the partitions whose log or committed offset is no longer what this consumer has seen."""
-        if diverged := self._guard.diverged() & self.windows.keys():
+        if diverged := self._detector.diverged() & self.windows.keys():
             self._reopen(diverged)
 
         if not self.rebalancing:
@@ -313,7 +313,7 @@ class Membership(Presence):
     def _restart_partition(self, number: int, offset: int) -> PartitionWindow:
         """Restart a truncated partition at `offset`, and return its new window."""
         self._report_truncation(number, self.windows[number].position, offset)
-        self._guard.follow(number, None)
+        self._detector.follow(number, None)
         # The old window would skip the new records up to its old position.
         window = self._new_window(number, PartitionProgress(offset, offset, offset))
         self.windows[number] = window
@@ -400,7 +400,7 @@ class Membership(Presence):
         if self.rebalancing:  # this is a new assignment
             self._drop([number for number in self.windows if number not in retained])
             # If such a partition came back much later, its old anchor would report a loss that is long repaired.
-            self._guard.forget_others(unopened)
+            self._detector.forget_others(unopened)
             windows |= self.windows
 
         for number, window in windows.items():
@@ -408,7 +408,7 @@ class Membership(Presence):
                 consumer.seek(TopicPartition(self._topic, number), window.position)
                 self.windows[number] = window
                 if number in opened:
-                    self._guard.follow(number, opened[number].anchor)
+                    self._detector.follow(number, opened[number].anchor)
                     self.commits.expect(number, opened[number].commit)
 
         # Partitions without a leader are retried later.
@@ -431,7 +431,7 @@ class Membership(Presence):
             return {}
 
         # Fetching continues meanwhile. An anchor that is newer than the log's end offset would look like a truncation.
-        fetched = {number: self._guard.anchor(number) for number in numbers}
+        fetched = {number: self._detector.anchor(number) for number in numbers}
         logs = await self._admin.logs(self._topic, numbers)
         group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
 

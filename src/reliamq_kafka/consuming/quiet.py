@@ -1,7 +1,7 @@
 """Moves a consumer's fetches to the shared fetch of its process while they return nothing.
 
 aiokafka sees one long fetch, which ends with the first records. The consumer's own fetch and the shared one overlap, so
-a broker always has a request to answer, and `FetchGuard` can treat both as one uninterrupted series.
+a broker always has a request to answer, and `TruncationDetector` can treat both as one uninterrupted series.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from aiokafka.cluster import ClusterMetadata
 from aiokafka.protocol.fetch import FetchRequest, FetchResponse_v11
 
 from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.private.client import client_of
 from reliamq_kafka.wire.private.consumer import Consumer
 from reliamq_kafka.wire.shared_fetch import Watch
+from reliamq_kafka.wire.truncation import TruncationDetector
 
 __all__ = ["QuietFetches"]
 
@@ -31,10 +31,10 @@ DISCONNECT_SECONDS = 20.0
 class QuietFetches:
     """Sends the fetches of a consumer of one topic."""
 
-    def __init__(self, consumer: Consumer, admin: Admin, guard: FetchGuard) -> None:
+    def __init__(self, consumer: Consumer, admin: Admin, detector: TruncationDetector) -> None:
         self._consumer = consumer
         self._admin = admin
-        self._guard = guard
+        self._detector = detector
         self._client = client_of(consumer)
         self._quiet_since: dict[int, float] = {}  # by broker
         self._watches: dict[int, Watch] = {}
@@ -85,7 +85,9 @@ class QuietFetches:
                     return
 
                 parts[:] = [(watch.replies or {}).get(part[0], part) for part in parts]
-                self._guard.note_responses([part[0] for part in parts], None if watch.has_gap else watch.responded_at)
+                self._detector.note_responses(
+                    [part[0] for part in parts], None if watch.has_gap else watch.responded_at
+                )
                 watch.has_gap = False
                 await self._consumer.screen_response(broker, response)
         finally:

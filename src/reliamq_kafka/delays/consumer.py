@@ -30,11 +30,11 @@ from reliamq_kafka.wire.admin import Admin, Log
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.divergence import anchor_before, find_divergence
-from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.group_consumers import create_group_consumer, fetch, join_group, leave, pause_and_resume
 from reliamq_kafka.wire.private.consumer import Consumer, CoordinatorReconnected
 from reliamq_kafka.wire.private.coordinator import coordinator_connection
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, encode
+from reliamq_kafka.wire.truncation import TruncationDetector
 
 __all__ = ["DelayConsumer", "open_delay_consumer", "resume_offset"]
 
@@ -61,17 +61,17 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
         self._restore_at = 0.0
         self._buffers: dict[int, deque[ConsumerRecord]] = {}
         self._forwarding = asyncio.Lock()
-        self._guard = FetchGuard(admin, name)
+        self._detector = TruncationDetector(admin, name)
         self._coordinator_connection: object = None
 
     def guard_against_rollback(self) -> None:
         """Make polling fail if the logs or offsets may have been rolled back. Call this after joining the group."""
         self._coordinator_connection = coordinator_connection(self._consumer)
         self._consumer.commit_connection = lambda: self._coordinator_connection
-        self._consumer.screen = self._guard.screen
+        self._consumer.screen = self._detector.screen
 
     def _check_for_rollback(self) -> None:
-        if diverged := sorted(self._guard.diverged()):
+        if diverged := sorted(self._detector.diverged()):
             raise BrokerUnavailable(self._settings.url, f"{self._name}: partitions {diverged} were truncated")
         if coordinator_connection(self._consumer) is not self._coordinator_connection:
             raise self._disconnected()
@@ -137,7 +137,7 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
     async def _commit(self, ends: Mapping[TopicPartition, int]) -> None:
         offsets = {
             part: OffsetAndMetadata(
-                end, encode(PartitionProgress(end, end, end, anchor=self._guard.anchor(part.partition)))
+                end, encode(PartitionProgress(end, end, end, anchor=self._detector.anchor(part.partition)))
             )
             for part, end in ends.items()
         }
@@ -180,7 +180,7 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
 
         for number, (offset, anchor) in starts.items():
             self._consumer.seek(TopicPartition(self._name, number), offset)
-            self._guard.follow(number, anchor)
+            self._detector.follow(number, anchor)
             self._buffers[number] = deque()
 
         # Partitions without a leader are retried later.

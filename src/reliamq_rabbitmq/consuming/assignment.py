@@ -41,7 +41,7 @@ def _assign(
             if loads[index] <= lowest + ceil((lowest - 1) / TOLERANCE)
         }
 
-        owner = max(scores, key=scores.__getitem__) if rank else unused[0]  # see `Roster.partitions`
+        owner = max(scores, key=scores.__getitem__) if rank else unused[0]  # see `MemberList.partitions`
         unused.remove(owner)
         owners.append(owner)
         loads[owner] += 1

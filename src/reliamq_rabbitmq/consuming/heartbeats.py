@@ -23,7 +23,7 @@ FORGET_SECONDS = 600.0
 
 
 class Participant(Protocol):
-    """One consumer; see `reliamq_rabbitmq.consuming.roster.Roster`."""
+    """One consumer; see `reliamq_rabbitmq.consuming.member_list.MemberList`."""
 
     token: str
     announced_at: float

@@ -30,10 +30,10 @@ from reliamq_rabbitmq.catalog.topology import (
 from reliamq_rabbitmq.consuming.connections import ConnectionPool
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
+from reliamq_rabbitmq.consuming.member_list import MemberList, new_identity, open_member_list
 from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.reports import PartitionReport
-from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.consuming.worker import Worker
 from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -153,13 +153,15 @@ class Membership(PartitionSupervisor[Partition]):
 
     async def _consume(self, context: ConsumerContext, count: int) -> None:
         get_rank = partial(self._worker.rank_of, self)
-        async with open_roster(self._identity, context, self._partition_reports, get_rank, self._wakeup) as roster:
+        async with open_member_list(
+            self._identity, context, self._partition_reports, get_rank, self._wakeup
+        ) as member_list:
             # From here on the group cannot be deleted, so the count stays valid
             deletions = await self._count_deletions(context.connection)
             self.delay_queues = DelayQueues(context.writer, self._settings, deletions)
             self.joined = True
             try:
-                await self._run_until_idle(context, roster, count)
+                await self._run_until_idle(context, member_list, count)
             finally:
                 await self._release_partitions()
                 self.delay_queues = None
@@ -193,8 +195,8 @@ class Membership(PartitionSupervisor[Partition]):
         await self._declarations.restore(topic, f"group '{group}'")
         return await count_partitions(connection, settings, topic, group)
 
-    async def _run_until_idle(self, context: ConsumerContext, roster: Roster, count: int) -> None:
-        heartbeats = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
+    async def _run_until_idle(self, context: ConsumerContext, member_list: MemberList, count: int) -> None:
+        heartbeats = asyncio.create_task(member_list.run(), name=f"heartbeats of {self.label}")
         probing = asyncio.create_task(self.probe.run(context, self.partitions.keys()), name=f"probe of {self.label}")
         heartbeats.add_done_callback(lambda _: self._wakeup.set())
         self._wakeup.set()
@@ -205,25 +207,25 @@ class Membership(PartitionSupervisor[Partition]):
             while not self.is_idle():
                 if self._wakeup.is_set():
                     self._wakeup.clear()
-                    self._rebalance(context, roster, count)
-                await self._wait_for_change(roster)
+                    self._rebalance(context, member_list, count)
+                await self._wait_for_change(member_list)
                 if probing.done():
                     probing.result()
                 if heartbeats.done():
                     heartbeats.result()
                     raise ConnectionLost("group heartbeats stopped")
-                await self._disconnect_if_stalled(context, roster)
+                await self._disconnect_if_stalled(context, member_list)
         finally:
             # If the node has served another group since a probe failed, the fault lies with this group's queues
             if time.monotonic() - context.pair.served_at < self.probe.failing_seconds - ELECTION_SECONDS / 2:
                 self._needs_isolation = True
             await end_tasks({heartbeats, probing})
 
-    async def _disconnect_if_stalled(self, context: ConsumerContext, roster: Roster) -> None:
+    async def _disconnect_if_stalled(self, context: ConsumerContext, member_list: MemberList) -> None:
         """Close both connections and raise ConnectionLost if they are open but have been stalled for too long."""
         # A node on the minority side of a network partition keeps sending AMQP heartbeats
         limit = self._settings.request_timeout_seconds + ELECTION_SECONDS
-        if max(roster.silent_seconds, self.probe.failing_seconds) < limit:
+        if max(member_list.silent_seconds, self.probe.failing_seconds) < limit:
             return
 
         self.joined = False
@@ -231,15 +233,15 @@ class Membership(PartitionSupervisor[Partition]):
         await context.pair.abandon()
         raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
 
-    def _rebalance(self, context: ConsumerContext, roster: Roster, count: int) -> None:
+    def _rebalance(self, context: ConsumerContext, member_list: MemberList, count: int) -> None:
         """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""
         create = partial(Partition, context, member=self._identity.id, presence=self)
-        self._assign(roster.partitions(count), create, partial(self._hold, context, count))
+        self._assign(member_list.partitions(count), create, partial(self._hold, context, count))
 
-    async def _wait_for_change(self, roster: Roster) -> None:
+    async def _wait_for_change(self, member_list: MemberList) -> None:
         """Wait briefly, or until this consumer's assignment may have changed."""
         seconds = POLL_SECONDS
-        if self._busy and not roster.silent_seconds and self.probe.is_passing:
+        if self._busy and not member_list.silent_seconds and self.probe.is_passing:
             seconds = min(IDLE_SECONDS, self._settings.heartbeat_seconds / 5)  # a long wait must mean a frozen process
 
         started_at = time.monotonic()

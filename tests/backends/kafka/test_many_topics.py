@@ -171,7 +171,7 @@ async def test_a_quiet_log_is_checked_for_truncation_after_a_gap(backend, discon
 
     async with consuming(backend, specs) as handled:
         await eventually(lambda: handled and disconnected)
-        monkeypatch.setattr("reliamq_kafka.wire.fetch_guard.has_lost", record_check)
+        monkeypatch.setattr("reliamq_kafka.wire.truncation.has_lost", record_check)
         monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.MAX_GAP_SECONDS", 0)
 
         await eventually(lambda: 0 in checked)

@@ -7,23 +7,23 @@ import pytest
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.wire.admin import Log
 from reliamq_kafka.wire.anchors import Anchor
-from reliamq_kafka.wire.fetch_guard import FetchGuard
+from reliamq_kafka.wire.truncation import TruncationDetector
 
 
 @pytest.mark.anyio
 async def test_a_record_that_is_fetched_after_the_log_end_was_read_causes_no_loss_report():
     admin = Mock(read_batches=AsyncMock(return_value=b"no complete batch"))
-    guard = FetchGuard(admin, "orders")
+    detector = TruncationDetector(admin, "orders")
 
     async def read_log_end_and_then_fetch(topic, partitions):
-        guard.follow(0, Anchor(offset=5, leader_epoch=0, timestamp=0, checksum=0))
+        detector.follow(0, Anchor(offset=5, leader_epoch=0, timestamp=0, checksum=0))
         return [Log(topic, 0, leader=1, first=0, end=5)]
 
     admin.logs = read_log_end_and_then_fetch
 
     # A real cluster cannot be made to interleave the two responses in this order.
     membership = Membership.__new__(Membership)
-    vars(membership).update(_admin=admin, _guard=guard, _topic="orders", _group="g", _new_window=Mock())
+    vars(membership).update(_admin=admin, _detector=detector, _topic="orders", _group="g", _new_window=Mock())
     membership._report_truncation = Mock()
 
     opened = await membership._open_windows([0], {0: (5, "")})

@@ -65,7 +65,7 @@ async def test_a_waiting_reader_also_reads_the_records_written_meanwhile(
 
 
 @pytest.mark.full
-async def test_invalid_ledger_and_roster_records_are_ignored(
+async def test_invalid_ledger_and_heartbeat_records_are_ignored(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
     """They are logged and removed. Records of a later version, with more fields, are kept."""

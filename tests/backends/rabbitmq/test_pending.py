@@ -6,7 +6,7 @@ import pytest
 from reliamq.backends import open_backend
 from reliamq.testing.harness import Stage
 from reliamq_rabbitmq import status
-from reliamq_rabbitmq.consuming.roster import Roster
+from reliamq_rabbitmq.consuming.member_list import MemberList
 from tests.support.brokers import ON
 from tests.support.waiting import eventually
 
@@ -15,14 +15,14 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 @pytest.mark.full
 async def test_a_listing_waits_for_a_busy_consumer(rabbitmq, monkeypatch):
-    send_reports = Roster._send_reports
+    send_reports = MemberList._send_reports
 
-    async def send_late(roster):
-        if roster._reply_queues:
+    async def send_late(member_list):
+        if member_list._reply_queues:
             await anyio.sleep(1.2 * status.REPORT_TIMEOUT_SECONDS)
-        await send_reports(roster)
+        await send_reports(member_list)
 
-    monkeypatch.setattr(Roster, "_send_reports", send_late)
+    monkeypatch.setattr(MemberList, "_send_reports", send_late)
     stage = Stage(lambda: open_backend(ON["rabbitmq"](rabbitmq).with_long_timeouts().url_with(partitions=1)))
     message = stage.message()
     await stage.declare("g")

@@ -16,7 +16,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Ack, BrokerUnavailable, GroupSpec, Subscription, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog.names import ledger_queue, members_exchange
-from reliamq_rabbitmq.consuming.roster import MAX_MISSED_HEARTBEATS, Roster
+from reliamq_rabbitmq.consuming.member_list import MAX_MISSED_HEARTBEATS, MemberList
 from tests.backends.rabbitmq.conftest import LEASE, TIMEOUT, deadline, delete_exchange, message, take
 from tests.backends.rabbitmq.test_network import alarm
 from tests.support.servers.proxy import Proxy
@@ -169,7 +169,7 @@ async def test_a_killed_worker_loses_its_partitions_in_all_groups(rabbitmq, back
 
 @pytest.mark.full
 async def test_a_consumer_that_ends_silently_expires_although_its_worker_lives(rabbitmq, backend, monkeypatch):
-    monkeypatch.setattr(Roster, "leave", partial(asyncio.sleep, 0))
+    monkeypatch.setattr(MemberList, "leave", partial(asyncio.sleep, 0))
     async with consuming(backend, ["b", "c"]), AsyncExitStack() as stack:
         await stack.enter_async_context(consuming(backend, ["a"]))
         async with consuming(new_backend(rabbitmq)) as handled:
@@ -212,17 +212,17 @@ async def test_one_heartbeat_a_second_serves_all_groups_of_a_worker(rabbitmq, ba
 
 @pytest.mark.full
 async def test_workers_do_not_expire_each_other_while_the_broker_delivers_no_heartbeats(rabbitmq, backend, monkeypatch):
-    handle = Roster._handle_message
+    handle = MemberList._handle_message
     is_stalled = False
     withheld = defaultdict(list)
 
-    def handle_or_withhold(roster, received):
+    def handle_or_withhold(member_list, received):
         if is_stalled:
-            withheld[roster].append(json.loads(received.body))
+            withheld[member_list].append(json.loads(received.body))
         else:
-            handle(roster, received)
+            handle(member_list, received)
 
-    monkeypatch.setattr(Roster, "_handle_message", handle_or_withhold)
+    monkeypatch.setattr(MemberList, "_handle_message", handle_or_withhold)
     async with consuming(backend) as first, consuming(new_backend(rabbitmq)) as second:
         await wait_until_spread(backend, [first, second])
         is_stalled = True
@@ -236,17 +236,17 @@ async def test_a_timeout_on_a_node_that_still_confirms_writes_opens_no_further_c
     rabbitmq, backend, proxy, monkeypatch
 ):
     worker = new_backend(rabbitmq, rabbitmq.proxied_url)
-    join = Roster.join
+    join = MemberList.join
     failures = [TimeoutError()]
 
-    async def time_out_once(roster: Roster) -> None:
+    async def time_out_once(member_list: MemberList) -> None:
         if failures:
-            await eventually(lambda: roster._context.pair.served_at > 0)
+            await eventually(lambda: member_list._context.pair.served_at > 0)
             raise failures.pop()
-        await join(roster)
+        await join(member_list)
 
     async with consuming(worker, ["a"]):
-        monkeypatch.setattr(Roster, "join", time_out_once)
+        monkeypatch.setattr(MemberList, "join", time_out_once)
         async with consuming(worker, ["b"]):
             assert not failures
             assert proxy.connections == 2

@@ -11,7 +11,7 @@ from reliamq.backends import open_backend
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import GroupSpec, TopicSpec
 from reliamq_rabbitmq.catalog.names import ledger_queue
-from reliamq_rabbitmq.consuming.roster import MAX_MISSED_HEARTBEATS
+from reliamq_rabbitmq.consuming.member_list import MAX_MISSED_HEARTBEATS
 from tests.support.waiting import eventually
 from tests.system.upgrade.conftest import url_of
 from tests.system.upgrade.rabbitmq_consumer import consume_all

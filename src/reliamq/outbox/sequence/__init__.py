@@ -4,4 +4,4 @@ Logical replication copies rows but no sequences, and the usual `setval(…, max
 `TRUNCATE` can restart a sequence too. New rows then sort before older ones, and collide with the kept rows.
 """
 
-from reliamq.outbox.sequence.guard import SequenceGuard as SequenceGuard
+from reliamq.outbox.sequence.check import SequenceCheck as SequenceCheck

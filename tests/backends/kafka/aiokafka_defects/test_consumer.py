@@ -147,7 +147,7 @@ async def test_deleted_records_are_skipped_silently(consumer, producer, partitio
 
 
 async def test_a_replaced_log_is_not_noticed_if_it_has_grown_past_the_position(consumer, partition, kafka, settings):
-    """`fetch_guard.FetchGuard`"""
+    """`truncation.TruncationDetector`"""
 
     async def write(*values):
         async with AIOKafkaProducer(bootstrap_servers=kafka.addresses, enable_idempotence=True) as producer:

@@ -31,7 +31,7 @@ from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 
-__all__ = ["Identity", "Roster", "new_identity", "open_roster"]
+__all__ = ["Identity", "MemberList", "new_identity", "open_member_list"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 CONSUMERS_PER_INTERVAL = 10
@@ -84,7 +84,7 @@ class Details(NamedTuple):
     token: str
 
 
-class Roster:
+class MemberList:
     """One consumer's view of the live consumers in its group.
 
     Args:
@@ -315,24 +315,24 @@ class Roster:
 
 
 @asynccontextmanager
-async def open_roster(
+async def open_member_list(
     identity: Identity,
     context: ConsumerContext,
     get_reports: ReportSource,
     get_rank: Callable[[], int],
     changed: asyncio.Event,
-) -> AsyncIterator[Roster]:
+) -> AsyncIterator[MemberList]:
     """Receive a group's heartbeats for the `with` block, and announce at its end that this consumer is leaving.
 
-    The other consumers learn of this one only once `Roster.run` sends heartbeats.
+    The other consumers learn of this one only once `MemberList.run` sends heartbeats.
     """
     async with temporary_channel(context.connection, context.settings) as channel:
-        roster = Roster(identity, context, channel, get_reports, get_rank, changed)
-        await roster.join()
+        member_list = MemberList(identity, context, channel, get_reports, get_rank, changed)
+        await member_list.join()
         try:
-            yield roster
+            yield member_list
         finally:
             if not isinstance(
                 sys.exception(), CLIENT_ERRORS
             ):  # after a failure it reconnects, and keeps its partitions
-                await roster.leave()
+                await member_list.leave()

@@ -1,8 +1,9 @@
 """Keeps a running consumer from reading on in a log that was truncated or replaced.
 
-aiokafka notices a truncation only while the log is shorter than the consumer's position. The guard remembers the last
-batch that was fetched from each partition. After any interruption (a new connection, an error or a pause) it checks
-that the log still has this batch before the consumer gets more records. Uninterrupted fetching needs no extra requests.
+aiokafka notices a truncation only while the log is shorter than the consumer's position. The detector remembers the
+last batch that was fetched from each partition. After any interruption (a new connection, an error or a pause) it
+checks that the log still has this batch before the consumer gets more records. Uninterrupted fetching needs no extra
+requests.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.private.fetching import FetchedPartition
 from reliamq_kafka.wire.shared_fetch import MAX_GAP_SECONDS
 
-__all__ = ["FetchGuard"]
+__all__ = ["TruncationDetector"]
 
 logger = logging.getLogger("reliamq.kafka")
 
@@ -38,7 +39,7 @@ class _Partition:
     has_warned: bool = False
 
 
-class FetchGuard:
+class TruncationDetector:
     """Checks the fetch responses for one topic. Assign `screen` to `Consumer.screen`."""
 
     def __init__(self, admin: Admin, topic: str) -> None:
@@ -47,7 +48,7 @@ class FetchGuard:
         self._partitions: dict[int, _Partition] = {}
 
     def follow(self, number: int, anchor: Anchor | None) -> None:
-        """Start guarding a partition. `anchor` must cover all records below the consumer's position."""
+        """Start checking a partition. `anchor` must cover all records below the consumer's position."""
         self._partitions[number] = _Partition(anchor)
 
     def forget_others(self, assigned: Collection[int]) -> None:

@@ -19,7 +19,7 @@ from reliamq.outbox.sequence.state import read_state
 from reliamq.outbox.table import OutboxTables
 from reliamq.spi import OutboxRow
 
-__all__ = ["SequenceGuard"]
+__all__ = ["SequenceCheck"]
 
 logger = logging.getLogger("reliamq.outbox")
 
@@ -33,7 +33,7 @@ ADVANCING = (
 )
 
 
-class SequenceGuard:
+class SequenceCheck:
     """Checks the claims of one store. Its methods raise database errors.
 
     The usual claim costs no statement. The sequence is read for the first rows from a server, and for rows that are not
