@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._finding_codes import Code, tag_of, worst_first
 from reliamq.runtime.progress import reporting_progress
 from reliamq.settings import Settings
 from reliamq.spi import WORKER_NUMBER, Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
@@ -17,6 +18,7 @@ __all__ = ["default_durability", "label_findings", "required_durability", "verif
 
 logger = logging.getLogger("reliamq")
 
+FIXED_BY_COMMAND = (Code.TOO_FEW_PARTITIONS, Code.FIXED_BY_COMMAND)
 SEVERITY_PHRASES = {
     Severity.LOSES: ("setting that can lose messages", "settings that can lose messages"),
     Severity.RISKS: ("setting that puts messages at risk", "settings that put messages at risk"),
@@ -107,10 +109,10 @@ def _log_summary(findings: Sequence[Finding]) -> None:
     summary = f"the audit of the broker found {_count_findings(findings)}"
     hint = "Run `reliamq audit MODULE:APP` for details and fixes"
 
-    for finding in sorted(findings, key=lambda finding: list(Severity).index(finding.severity)):
+    for finding in worst_first(findings):
         if finding.severity is Severity.ACCEPTED:
             continue
-        if finding.severity is not Severity.NOTE or "MODULE:APP" in finding.fix:  # a reliamq command fixes it
+        if finding.severity is not Severity.NOTE or tag_of(finding).code in FIXED_BY_COMMAND:
             logger.warning("%s. Start with %s %s", summary, finding.summary, hint)
             return
 

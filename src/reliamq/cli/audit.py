@@ -19,6 +19,7 @@ from reliamq.cli.terminal import escape_controls, fail
 from reliamq.operations.audit import audit_all, audit_databases
 from reliamq.operations.production.processes import audit_processes
 from reliamq.parts._acceptance import apply_acceptance, find_unused_names
+from reliamq.parts._finding_codes import Code, tag_of, worst_first
 from reliamq.settings.model import load_command_settings
 from reliamq.spi import Finding, Severity
 
@@ -66,8 +67,7 @@ def audit(
     if as_json:
         typer.echo(json.dumps([{name: str(value) for name, value in asdict(finding).items()} for finding in findings]))
     elif findings:
-        worst_first = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
-        typer.echo("\n\n".join("\n".join(_format_finding(finding)) for finding in worst_first))
+        typer.echo("\n\n".join("\n".join(_format_finding(finding)) for finding in worst_first(findings)))
     else:
         typer.echo("nothing found: every value that was read is safe")
 
@@ -83,7 +83,7 @@ def _is_production(app: Reliamq | None) -> bool:
 def _format_finding(finding: Finding) -> Iterator[str]:
     yield typer.style(f"{finding.severity}:", fg=COLORS[finding.severity], bold=True)
 
-    problem = escape_controls(str(finding).removesuffix(finding.fix))
+    problem = escape_controls(f"{finding.summary} {finding.why} ")
     yield fill(problem, min(get_terminal_size().columns, 100), break_long_words=False, break_on_hyphens=False)
     yield from escape_controls(finding.fix).split("; ")  # not wrapped, so that commands can be copied
     if finding.name:
@@ -107,4 +107,5 @@ async def _run_audit(loaded: Reliamq | None, broker: str | None, database: str |
         findings += find_unused_names(findings, app.settings.accepted_findings)
 
     # Servers that are named on the command line belong to no application, whose recovery could be judged
-    return [finding for finding in findings if not overrides or finding.subject != "recovery"]
+    omitted = (Code.RECOVERY, Code.SERVICE_STARTING) if overrides else ()
+    return [finding for finding in findings if tag_of(finding).code not in omitted]

@@ -122,7 +122,7 @@ def _run_audit(server: str, audit: Callable[[], Awaitable[Sequence[Finding]]]) -
 
 
 def _to_check_message(finding: Finding) -> Any:
-    text = str(finding).removesuffix(finding.fix).strip()
+    text = f"{finding.summary} {finding.why}".strip()
     if finding.severity is Severity.ACCEPTED:
         return checks.Info(f"Accepted: {text}", id="reliamq.I001")
 

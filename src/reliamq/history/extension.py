@@ -16,6 +16,7 @@ from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, 
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
 from reliamq.maintenance import Job
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.parts.identity import is_derived_id
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import describe_duration
@@ -190,7 +191,7 @@ class HistoryExtension(Extension):
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:
         if not self._app.create_databases().has_outbox:
-            return [NO_OUTBOX] if self._app.topics else []
+            return [with_code(NO_OUTBOX, Code.RECOVERY)] if self._app.topics else []
 
         from reliamq.history.reconciliation.readiness import audit_recovery
 

@@ -9,6 +9,7 @@ from reliamq.logkit.codec import encode_name
 from reliamq.logkit.contract import Log
 from reliamq.logkit.history import history_of
 from reliamq.logkit.tombstones import read_tombstone
+from reliamq.parts._finding_codes import Code, tag_of
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import Durability, Finding, Storage, TopicSpec
@@ -50,7 +51,9 @@ class RedeclaringStorage:
 
         # A log reports its servers only together with a topic, which need not exist
         probe = TopicSpec("reliamq.durability", durability=Durability.FSYNCED)
-        return [finding for finding in await self._storage.audit([probe]) if finding.found != "missing"]
+        return [
+            finding for finding in await self._storage.audit([probe]) if tag_of(finding).code is not Code.UNDECLARED
+        ]
 
     async def redeclare(self, topic: str, group: str | None = None) -> None:
         """Declare a topic again if the broker has lost it, or the given group, or all of its groups.

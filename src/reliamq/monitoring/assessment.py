@@ -29,6 +29,7 @@ __all__ = [
     "Problem",
     "assess_service",
     "assess_unreadable",
+    "assess_verification",
     "group_level",
     "rank",
     "seems_unattended",
@@ -155,7 +156,7 @@ def assess_service(
         owners: The name of the service that runs each group of the system.
     """
     if summary.verification is not None:
-        yield from _assess_verification(summary.verification, owners)
+        yield from assess_verification(summary.verification, owners)
     elif summary.is_reconciling and not summary.errors:
         yield Problem("not-reconciled", "unknown", "Sent messages have not been checked.", START_CHECK)
 
@@ -193,7 +194,8 @@ def select_incidents(deployment: Iterable[Finding], audit: Iterable[Finding]) ->
     ]
 
 
-def _assess_verification(status: VerificationSummary, owners: Mapping[GroupKey, str]) -> Iterator[Problem]:
+def assess_verification(status: VerificationSummary, owners: Mapping[GroupKey, str]) -> Iterator[Problem]:
+    """Yield what continuous reconciliation has found, worst first."""
     for state, level in STATES.items():
         if count := getattr(status, state):
             affected = [counts for counts in status.affected if counts.group and getattr(counts, state)]

@@ -7,12 +7,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from dataclasses import dataclass, field
 
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError, Finding, NotPermitted, Severity, StoreUnavailable, TopicSpec
 from reliamq.stores import Databases
 from reliamq.stores.pauses import Paused
 
-__all__ = ["Check", "CheckContext", "ListChecks", "read_findings", "run_checks"]
+__all__ = ["Check", "CheckContext", "ListChecks", "read_findings", "read_pauses", "run_checks"]
 
 TIMEOUT_SECONDS = 60.0
 
@@ -65,10 +66,11 @@ async def run_checks(list_checks: ListChecks, context: CheckContext) -> Sequence
 
 async def read_findings(list_checks: ListChecks, specs: Sequence[TopicSpec], databases: Databases) -> Sequence[Finding]:
     """Run the checks for a caller that has not read the paused groups."""
-    return await run_checks(list_checks, CheckContext(databases, await _read_pauses(specs, databases)))
+    return await run_checks(list_checks, CheckContext(databases, await read_pauses(specs, databases) or {}))
 
 
-async def _read_pauses(specs: Sequence[TopicSpec], databases: Databases) -> Mapping[str, Paused]:
+async def read_pauses(specs: Sequence[TopicSpec], databases: Databases) -> Mapping[str, Paused] | None:
+    """Return the paused groups, or None if they cannot be read."""
     if databases.settings.database is None:
         return {}
 
@@ -80,11 +82,12 @@ async def _read_pauses(specs: Sequence[TopicSpec], databases: Databases) -> Mapp
     try:
         return {} if missing_file(engine) else await SqlPauses(engine, databases.settings.tables).read(groups)
     except (NotPermitted, ConfigurationError, StoreUnavailable):  # the checks report an outage of the database
-        return {}
+        return None
 
 
 def _describe_failure(check: Check, error: Exception) -> Finding:
     why = f"It failed: {summarize_error(error)}."
     fix = "Check again when the server is available."
     problem = "the check is incomplete"
-    return Finding(Severity.UNSEEN, check.name, "the check", "incomplete", "complete", why, fix, problem=problem)
+    finding = Finding(Severity.UNSEEN, check.name, "the check", "incomplete", "complete", why, fix, problem=problem)
+    return with_code(finding, Code.FAILED_CHECK)

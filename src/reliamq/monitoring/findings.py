@@ -1,4 +1,4 @@
-"""Counts the findings of the status for a gauge, and says which figures they make meaningless."""
+"""Counts and merges findings, and says which figures they make meaningless."""
 
 from __future__ import annotations
 
@@ -6,21 +6,11 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from reliamq.parts._finding_codes import Code, tag_of, worst_first
 from reliamq.spi import Finding, GroupStatus, Severity
 
-__all__ = [
-    "MOVED",
-    "SUSPENDED",
-    "count_by_severity",
-    "known_lag",
-    "mark_cut_off",
-    "stops_consuming",
-]
+__all__ = ["count_by_severity", "known_lag", "mark_cut_off", "merge_findings", "stops_consuming"]
 
-MOVED = "its broker"
-"""The `Finding.setting` of a topic that is on a broker which the application lacks."""
-SUSPENDED = "suspended"
-"""The `Finding.found` of a group whose workers wait because of a rename or a removal."""
 BACKLOG_FIELDS = frozenset({"unfinished", "oldest_seconds"})
 
 
@@ -30,17 +20,23 @@ def count_by_severity(findings: Sequence[Finding] | None) -> Mapping[Severity, i
     return counts if counts[Severity.UNSEEN] else {severity: counts[severity] for severity in Severity}
 
 
+def merge_findings(newer: Sequence[Finding], older: Iterable[Finding]) -> list[Finding]:
+    """Return the findings worst first, without the older ones for whose resource and setting there is a newer one."""
+    names = {(finding.subject, finding.setting) for finding in newer}
+    return worst_first([*newer, *(finding for finding in older if (finding.subject, finding.setting) not in names)])
+
+
 def stops_consuming(finding: Finding) -> bool:
     """Return whether a finding says that the application receives nothing for a topic or a group."""
-    return finding.found == SUSPENDED or (finding.setting == MOVED and finding.subject.startswith("topic "))
+    return tag_of(finding).code in (Code.SUSPENDED_GROUP, Code.MOVED_TOPIC)
 
 
 def mark_cut_off(groups: Iterable[GroupStatus], findings: Iterable[Finding]) -> list[GroupStatus]:
     """Mark the backlog of a group as inexact if its messages are on another broker, or under another name."""
-    subjects = {finding.subject for finding in findings if stops_consuming(finding)}
+    cut_off = {(tag.topic, tag.group) for tag in map(tag_of, filter(stops_consuming, findings))}
     return [
         status
-        if subjects.isdisjoint([f"topic {status.topic}", f"group '{status.group}' of topic '{status.topic}'"])
+        if cut_off.isdisjoint([(status.topic, None), (status.topic, status.group)])
         else replace(status, estimates=status.estimates | BACKLOG_FIELDS)
         for status in groups
     ]

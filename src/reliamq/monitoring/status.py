@@ -15,21 +15,18 @@ from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
-from reliamq.monitoring.checks import CheckContext, ListChecks, run_checks
+from reliamq.monitoring.checks import CheckContext, ListChecks, read_pauses, run_checks
 from reliamq.monitoring.findings import mark_cut_off
 from reliamq.monitoring.migration import MigrationStatus
-from reliamq.settings import Settings, TableSettings
+from reliamq.settings import TableSettings
 from reliamq.spi import (
-    ConfigurationError,
     Finding,
     GroupStatus,
-    NotPermitted,
     OutboxStatus,
-    StoreUnavailable,
     TopicSpec,
 )
 from reliamq.stores import Databases
-from reliamq.stores.pauses import Paused, open_pauses
+from reliamq.stores.pauses import Paused
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -134,7 +131,7 @@ async def open_status_reader(
             unchecked = tuple(await find_other_groups(brokers, list(chain.from_iterable(available))))
             listed_at = time.monotonic()
 
-        paused = await read_pauses()
+        paused = await read_pauses(specs, databases)
         outboxes = await read_outboxes()
         if time.monotonic() >= checked_at + FINDINGS_SECONDS:
             findings = tuple(await run_checks(list_checks, CheckContext(databases, paused or {}, broker_status.errors)))
@@ -160,11 +157,7 @@ async def open_status_reader(
             status = await hook(status, databases)
         return status
 
-    async with (
-        brokers.open_status(specs) as read_brokers,
-        open_outbox_reader(databases) as read_outboxes,
-        _open_pause_reader(databases.settings, specs) as read_pauses,
-    ):
+    async with brokers.open_status(specs) as read_brokers, open_outbox_reader(databases) as read_outboxes:
         yield read
 
 
@@ -212,25 +205,3 @@ async def count_outbox(engine: AsyncEngine, tables: TableSettings) -> OutboxStat
             return await store.status()
     except TimeoutError as error:
         raise TimeoutError(f"the database did not count the outbox within {COUNT_TIMEOUT_SECONDS:g} s") from error
-
-
-@asynccontextmanager
-async def _open_pause_reader(
-    settings: Settings, specs: Sequence[TopicSpec]
-) -> AsyncIterator[Callable[[], Awaitable[Mapping[str, Paused] | None]]]:
-    """Yield a function that returns the paused groups, or None if they cannot be read."""
-
-    async def read_nothing() -> Mapping[str, Paused]:
-        return {}
-
-    async def read() -> Mapping[str, Paused] | None:
-        try:
-            return await store.read({group.name for spec in specs for group in spec.groups})
-        except (NotPermitted, ConfigurationError, StoreUnavailable):  # the rest of the status does not need this table
-            return None
-
-    if settings.database is None:
-        yield read_nothing
-    else:
-        async with open_pauses(settings) as store:
-            yield read

@@ -17,12 +17,10 @@ from reliamq.history.storage.sources import require_file
 from reliamq.idempotency.tables import metadata_for
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._finding_codes import Code, tag_of
 from reliamq.spi import Backend, ConfigurationError, Durability, DurabilityError, Finding, Severity, TopicSpec
 
 __all__ = ["Declaration", "Resource", "declare_all", "find_missing", "find_missing_tables"]
-
-MISSING = "missing"
-"""The value that an audit reports for a resource that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +116,9 @@ async def _inspect_broker(
     async with backend.storage() as storage:
         findings = await storage.audit(audited)
 
-    absent = [finding for finding in findings if finding.found == MISSING and finding.promise != "C13"]
-    subjects = {finding.subject for finding in absent}
-    resources = [
-        Resource("topic", spec.name)
-        for spec in specs
-        if spec.foreign is None
-        and f"topic {spec.name}" in subjects
-        and all(topic != spec.name for topic, _ in existing)
-    ]
+    absent = [finding for finding in findings if tag_of(finding).code is Code.UNDECLARED]
+    absent_topics = {tag_of(finding).topic for finding in absent}.difference(topic for topic, _ in existing)
+    resources = [Resource("topic", spec.name) for spec in specs if spec.foreign is None and spec.name in absent_topics]
     resources += [Resource("group", group, topic) for topic, group in wanted if (topic, group) not in existing]
     return resources, [finding for finding in findings if is_declared or finding not in absent]
 

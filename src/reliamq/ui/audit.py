@@ -8,11 +8,12 @@ from collections.abc import Sequence
 import anyio
 
 from reliamq.app import Reliamq
-from reliamq.history.reconciliation.readiness import may_be_restart
 from reliamq.history.storage.store import RESTART_SECONDS
+from reliamq.monitoring.findings import merge_findings
 from reliamq.operations.audit import audit_all
+from reliamq.parts._finding_codes import Code, tag_of, worst_first
 from reliamq.runtime.polling import poll
-from reliamq.spi import Finding, Severity
+from reliamq.spi import Finding
 from reliamq.ui.background import BackgroundTasks, with_grace_period
 
 __all__ = ["AuditPoller"]
@@ -43,17 +44,16 @@ class AuditPoller:
 
         is_restart = self._track_restart(findings)
         if is_restart and isinstance(self.result, Sequence):  # the last result for that service stays
-            added = [finding for finding in findings if not may_be_restart(finding)]
-            names = {(finding.subject, finding.setting) for finding in added}
-            findings = [*added, *(old for old in self.result if (old.subject, old.setting) not in names)]
+            self.result = merge_findings([finding for finding in findings if not _may_be_restart(finding)], self.result)
+        else:
+            self.result = worst_first(findings)
 
-        self.result = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
         self.has_result.set()
         return RETRY_SECONDS if is_restart else next(self._early_audits, AUDIT_SECONDS)
 
     def _track_restart(self, findings: Sequence[Finding]) -> bool:
         """Return whether another service has been unavailable for so short a time that it may be restarting."""
-        if not any(map(may_be_restart, findings)):
+        if not any(map(_may_be_restart, findings)):
             self._restart_since = None
             return False
 
@@ -66,3 +66,7 @@ class AuditPoller:
         self.result = error
         self.has_result.set()
         return RETRY_SECONDS
+
+
+def _may_be_restart(finding: Finding) -> bool:
+    return tag_of(finding).code is Code.SERVICE_STARTING

@@ -32,7 +32,7 @@ from reliamq.monitoring import (
 )
 from reliamq.monitoring.ages import list_gaps
 from reliamq.monitoring.checks import read_findings
-from reliamq.monitoring.findings import known_lag, mark_cut_off
+from reliamq.monitoring.findings import known_lag, mark_cut_off, merge_findings
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.stores import Databases
@@ -173,9 +173,7 @@ class Overview:
     @property
     def all_findings(self) -> list[Finding]:
         """The findings of the deployment and the audit, worst first. The deployment's are newer, and take priority."""
-        names = {(finding.subject, finding.setting) for finding in self.deployment}
-        audited = [finding for finding in self.findings or () if (finding.subject, finding.setting) not in names]
-        return sorted([*self.deployment, *audited], key=lambda finding: list(Severity).index(finding.severity))
+        return merge_findings(self.deployment, self.findings or ())
 
 
 class OverviewPoller:

@@ -22,6 +22,7 @@ from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.registry.watcher import POLL_SECONDS, Watcher
 from reliamq.handlers import Handler
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.spi import Finding, Message, Severity
 from reliamq.topics.groups import GroupKey
 
@@ -196,7 +197,7 @@ def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Regi
         versions = _versions_of((topic, group), registrations)
         if len(versions) > 1:
             disputed = frozenset.union(*versions) - frozenset.intersection(*versions)
-            yield Finding(
+            finding = Finding(
                 Severity.RISKS,
                 f"group '{group}' of topic '{topic}'",
                 "the set of handled types",
@@ -208,3 +209,4 @@ def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Regi
                 promise="C14",
                 problem="its workers handle different message types",
             )
+            yield with_code(finding, Code.MIXED_GROUP, topic, group)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from reliamq.deployment.registry.entries import Registration
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.spi import Finding, Severity
 from reliamq.topics import Topic
 from reliamq.topics.keys.fields import read_key_fields, wire_names
@@ -63,7 +64,7 @@ def describe_unkeyed_publisher(publisher: Registration) -> str:
 
 
 def describe_different_keys(topic: str, evidence: str) -> Finding:
-    return Finding(
+    finding = Finding(
         Severity.RISKS,
         f"topic '{topic}'",
         "the key",
@@ -75,3 +76,4 @@ def describe_different_keys(topic: str, evidence: str) -> Finding:
         promise="C3",
         problem="the key is different between processes",
     )
+    return with_code(finding, Code.DIFFERENT_KEYS, topic)

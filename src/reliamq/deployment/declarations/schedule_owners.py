@@ -25,6 +25,7 @@ from reliamq.deployment.registry.service import read_database_id, service_name, 
 from reliamq.deployment.registry.sessions import Session, has_metadata, open_session
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Observed, Snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import background_tasks
@@ -330,7 +331,7 @@ def find_shared_schedules(schedule: DeclaredSchedule, registrations: Collection[
         if topic == schedule.topic.name
     }
     if len(owners) > 1:
-        yield Finding(
+        finding = Finding(
             Severity.RISKS,
             f"schedule '{schedule.name}'",
             "the number of functions",
@@ -341,3 +342,4 @@ def find_shared_schedules(schedule: DeclaredSchedule, registrations: Collection[
             promise="O10",
             problem=f"{len(owners)} functions share its name",
         )
+        yield with_code(finding, Code.SHARED_SCHEDULE, schedule.topic.name)

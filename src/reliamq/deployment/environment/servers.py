@@ -12,6 +12,7 @@ from reliamq.brokers.composite import members_of
 from reliamq.deployment.registry.marks import ServerMark, mark_in
 from reliamq.deployment.registry.sessions import read_current_snapshot
 from reliamq.extensions import AppContext
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.client_cache import active_cache
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import gather_results
@@ -103,7 +104,8 @@ async def _read_lease_server(mark: ServerMark) -> str | None:
 
 def describe_marks(marks: dict[str, str | BaseException | None], environment: str) -> Sequence[Finding]:
     """Return a finding for each result of `read_marks` that is not `environment`."""
-    return [_describe(label, mark, environment) for label, mark in marks.items() if mark != environment]
+    findings = [_describe(label, mark, environment) for label, mark in marks.items() if mark != environment]
+    return [with_code(finding, Code.ENVIRONMENT_MARK) for finding in findings]
 
 
 def _describe(label: str, mark: str | BaseException | None, environment: str) -> Finding:

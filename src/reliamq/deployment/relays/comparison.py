@@ -14,6 +14,7 @@ from reliamq.deployment.relays.rules import Conflict, find_conflicts, is_valid
 from reliamq.deployment.relays.storage import read_relays
 from reliamq.extensions import AppContext
 from reliamq.group_catalog.observation import identify
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -78,7 +79,7 @@ class Comparison:
             fix += '. If it is that already, follow "Other processes on the database" in the manual'
 
         broker = f"another server at {conflict.url}" if conflict.has_same_url else conflict.url
-        return Finding(
+        finding = Finding(
             Severity.RISKS,
             "the outbox",
             "its database",
@@ -89,6 +90,7 @@ class Comparison:
             fix,
             problem="its database belongs to another environment",
         )
+        return with_code(finding, Code.FOREIGN_DATABASE)
 
     async def _identify(self, member: Backend) -> None:
         try:

@@ -16,12 +16,13 @@ from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.history.tracking.tracker import Tracker, open_tracker
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts._acceptance import apply_acceptance, log_finding
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.text import describe_duration
 from reliamq.settings.durations import as_setting
 from reliamq.spi import WORKER_NUMBER, Finding, Severity
 
-__all__ = ["audit_recovery", "may_be_restart", "warn_at_startup"]
+__all__ = ["audit_recovery", "warn_at_startup"]
 
 logger = logging.getLogger("reliamq.recovery")
 
@@ -70,7 +71,7 @@ async def warn_at_startup(context: HistoryContext) -> None:
 
 async def audit_recovery(context: HistoryContext) -> Sequence[Finding]:
     """Return the findings for an application that has a database. None of them fails an audit."""
-    findings = [] if context.settings.outbox.keep else [NOT_KEPT]
+    findings = [] if context.settings.outbox.keep else [with_code(NOT_KEPT, Code.RECOVERY)]
     if findings and not any(service.token for service in context.settings.services.values()):
         return findings
 
@@ -81,11 +82,6 @@ async def audit_recovery(context: HistoryContext) -> Sequence[Finding]:
         if findings or not context.settings.services:
             return findings  # the database has its own audit
         return [_unseen(summarize_error(error), may_be_starting=isinstance(error, MissingFile))]
-
-
-def may_be_restart(finding: Finding) -> bool:
-    """Return whether a finding only says that a service could not be read, as happens while it starts."""
-    return finding.fix == AWAIT_START
 
 
 async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIterator[Finding]:
@@ -108,7 +104,7 @@ async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIt
             async with source.reading.connect() as connection:
                 position = await connection.scalar(select(outbox_tables(source.tables).sent.c.position).limit(1))
             if position is None:
-                yield ONLY_CONSUMES
+                yield with_code(ONLY_CONSUMES, Code.RECOVERY)
 
 
 async def _has_processed_any(context: HistoryContext, reader: ServiceReader) -> bool:
@@ -156,7 +152,7 @@ def _user_token(service: str) -> Finding:
 
 
 def _unseen(reason: str, *, may_be_starting: bool) -> Finding:
-    return Finding(
+    finding = Finding(
         Severity.UNSEEN,
         "recovery",
         "worker.processed_window of the listed services",
@@ -167,3 +163,4 @@ def _unseen(reason: str, *, may_be_starting: bool) -> Finding:
         "I5",
         problem=f"the listed services could not be checked ({reason})",
     )
+    return with_code(finding, Code.SERVICE_STARTING if may_be_starting else Code.RECOVERY)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from reliamq.monitoring.assessment import STATES
+from reliamq.monitoring.assessment import STATES, assess_verification
 from reliamq.monitoring.summary import GroupCounts, GroupKey, VerificationSummary
 from reliamq.ui.system.inventory import KnownService
 from reliamq.ui.system.results import Verdict
@@ -35,13 +35,11 @@ class Publisher:
         """Return the state of everything that it has sent."""
         if self.status is None:
             return NOT_CHECKED
-        if found := self._worst_count([self.status], {}):
-            return found
-        if self.status.is_stale:
-            return Verdict("warning", "out of date")
-        if self._unchecked or not self.status.is_complete:
-            return Verdict("unknown", "partly checked")
-        return Verdict("ok", "verified" if self.status.topics else "nothing sent")
+        if (problem := next(assess_verification(self.status, {}), None)) is None:
+            return Verdict("ok", "verified" if self.status.topics else "nothing sent")
+
+        text = "out of date" if self.status.is_stale else "partly checked"
+        return self._worst_count([self.status], {}) or Verdict(problem.level, text)
 
     def verdict_for(self, groups: Collection[GroupKey]) -> Verdict:
         """Return the state of what it has sent to these groups."""

@@ -15,6 +15,7 @@ from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.state.changes import FormerBroker
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.observation import identify, is_same_broker
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, Finding, KeepsMetadata, Severity
@@ -99,7 +100,7 @@ async def describe_former_brokers(
 
 
 def _describe(broker: FormerBroker) -> Finding:
-    return Finding(
+    finding = Finding(
         Severity.RISKS,
         f"former broker {broker.url}",
         "its state",
@@ -111,3 +112,4 @@ def _describe(broker: FormerBroker) -> Finding:
         "or this database is a copy from another environment, run 'reliamq forget-broker MODULE:APP'",
         problem="it may still hold messages",
     )
+    return with_code(finding, Code.FORMER_BROKER)

@@ -15,6 +15,8 @@ from reliamq.deployment.state.checks.registrations import identify_among, read_r
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups, services_running
 from reliamq.group_catalog.retirements import retirements_in
+from reliamq.parts._finding_codes import Code, with_code
+from reliamq.runtime.text import format_count
 from reliamq.spi import Finding, GroupSpec, GroupStatus, Severity, TopicSpec, return_topic
 from reliamq.stores import Databases
 from reliamq.stores.progress_table.deployment_state import DeploymentState
@@ -205,6 +207,8 @@ def _describe(
                 "The application no longer includes it, so its instances never continue.",
                 f"Include it again under this name until it has finished; to give it up, run "
                 f"'reliamq groups remove MODULE:APP {saga}'",
+                topic=None,
+                group=saga,
             )
 
     for topic in sorted(set(topics).difference(sagas)):
@@ -217,30 +221,31 @@ def _describe(
                 "The application no longer declares it, so none of its handlers gets these messages.",
                 "Declare the topic and its handlers again until the work is finished"
                 + (f"; or discard the work on the broker with {' and '.join(removals)}" if removals else ""),
+                topic=topic,
+                group=None,
             )
 
     for (topic, name), work in sorted(group_work.items()):
         if not work or topic in topics or name in sagas:
             continue
 
+        removal = f"reliamq groups remove MODULE:APP {name} --topic {topic}"
         if (topic, name) in retired:
-            yield _finding(
-                f"former group '{name}' of topic '{topic}'",
-                work,
-                "It was renamed or removed, but an old release has created it again, and it keeps collecting messages.",
-                f"Run `reliamq groups remove MODULE:APP {name} --topic {topic}`",
+            why = (
+                "It was renamed or removed, but an old release has created it again, and it keeps collecting messages."
             )
+            fix = f"Run `{removal}`"
         else:
-            yield _finding(
-                f"former group '{name}' of topic '{topic}'",
-                work,
-                "The application no longer declares it and no worker runs it, but it keeps collecting messages.",
+            why = "The application no longer declares it and no worker runs it, but it keeps collecting messages."
+            fix = (
                 f"If it was renamed, run 'reliamq groups rename MODULE:APP {name} NEW'; if it is retired, run "
-                f"'reliamq groups remove MODULE:APP {name} --topic {topic}'; otherwise run its handlers again",
+                f"'{removal}'; otherwise run its handlers again"
             )
+        yield _finding(f"former group '{name}' of topic '{topic}'", work, why, fix, topic, name)
 
 
-def _finding(subject: str, work: Work, why: str, fix: str) -> Finding:
-    counts = ", ".join(f"{count:,} {noun}{'' if count == 1 else 's'}" for noun, count in work.items())
+def _finding(subject: str, work: Work, why: str, fix: str, topic: str | None, group: str | None) -> Finding:
+    counts = ", ".join(format_count(count, noun) for noun, count in work.items())
     problem = f"it still has {counts}"
-    return Finding(Severity.RISKS, subject, "unfinished work", counts, "none", why, fix, problem=problem)
+    finding = Finding(Severity.RISKS, subject, "unfinished work", counts, "none", why, fix, problem=problem)
+    return with_code(finding, Code.FORMER_NAME, topic, group)

@@ -8,7 +8,7 @@ from reliamq.deployment.migration.moved import describe_settings
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import Layout
-from reliamq.monitoring.findings import MOVED
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.spi import Finding, Severity
 
 __all__ = ["find_moved_topics"]
@@ -28,9 +28,11 @@ async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
         for spec in broker.specs:
             if (route := snapshot.route_of(spec.name)) is not None and route.phase == Phase.CLOSED:
                 subject = f"topic {spec.name}"
+                successor = route.successor_url
                 fix = f"Set {describe_settings(route, backend.url, snapshot)}"
-                problem = f"it has moved to {route.successor_url}, but this application uses {backend.url}"
-                findings.append(
-                    Finding(Severity.RISKS, subject, MOVED, route.successor_url, backend.url, WHY, fix, problem=problem)
+                problem = f"it has moved to {successor}, but this application uses {backend.url}"
+                finding = Finding(
+                    Severity.RISKS, subject, "its broker", successor, backend.url, WHY, fix, problem=problem
                 )
+                findings.append(with_code(finding, Code.MOVED_TOPIC, spec.name))
     return findings

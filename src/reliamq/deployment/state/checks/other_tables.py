@@ -22,7 +22,9 @@ from reliamq.extensions import AppContext
 from reliamq.group_catalog.observation import identify
 from reliamq.group_catalog.storage import DeploymentStore
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.text import format_count
 from reliamq.settings import masked
 from reliamq.spi import ConfigurationError, Finding, Severity
 from reliamq.stores import Databases
@@ -190,8 +192,8 @@ class _Comparison:
 
 def _describe(severity: Severity, tables: TableSet, rows: Counter[str], why: str, fix: str) -> Finding:
     counts = ", ".join(
-        f"{'at least ' if count >= MAX_COUNT else ''}{count:,} {noun}{'' if count == 1 else 's'}"
-        for noun, count in rows.items()
+        f"{'at least ' if count >= MAX_COUNT else ''}{format_count(count, noun)}" for noun, count in rows.items()
     )
     problem = f"this application does not use them, but they have its rows: {counts}"
-    return Finding(severity, f"tables {tables.label}", "rows", counts, "none", why, fix, problem=problem)
+    finding = Finding(severity, f"tables {tables.label}", "rows", counts, "none", why, fix, problem=problem)
+    return with_code(finding, Code.STRANDED_ROWS)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from math import inf
 
 from reliamq.deployment.state.layout import Layout
+from reliamq.parts._finding_codes import Code, tag_of
 from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.spi import AddsPartitions, Finding, NotPermitted, TopicSpec
 
@@ -45,7 +46,8 @@ async def _find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
 
         if too_few := await _may_have_too_few(member, specs, configured):
             async with broker.members[0].storage() as storage:
-                findings += [finding for finding in await storage.audit(too_few) if "repartition" in finding.fix]
+                audited = await storage.audit(too_few)
+            findings += [finding for finding in audited if tag_of(finding).code is Code.TOO_FEW_PARTITIONS]
     return findings
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from reliamq.deployment.state.layout import Layout
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.spi import Finding, Severity
 from reliamq.stores import Databases
 
@@ -55,4 +56,4 @@ def _describe(topic: str, group: str, message_type: str) -> Finding:
         "Deploy the handler again, and backfill the group from the time of the removal. If the group no longer needs "
         f"these messages, add {named.name} to accepted_findings."
     )
-    return replace(finding, fix=fix)
+    return with_code(replace(finding, fix=fix), Code.REMOVED_HANDLER, topic, group)

@@ -13,7 +13,7 @@ from reliamq.deployment.state.layout import Layout
 from reliamq.extensions import AppContext
 from reliamq.group_catalog import suspensions
 from reliamq.group_catalog.retirements import retirements_in
-from reliamq.monitoring.findings import SUSPENDED
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError, Finding, ReliamqError, Severity
 from reliamq.stores.pauses import Paused
@@ -37,16 +37,17 @@ async def find_retired_groups(layout: Layout, paused: Mapping[str, Paused]) -> S
             if (topic, group) in layout.handled:
                 paused_by = paused[group].by if group in paused else None
                 if found := suspensions.find_suspension(entries, (topic, group), layout.handled, paused_by):
-                    why = f"It does not consume: {found.reason}."
-                    problem = "it is suspended"
-                    findings.append(
-                        Finding(
-                            Severity.RISKS, subject, "its state", SUSPENDED, "active", why, found.fix, problem=problem
-                        )
-                    )
+                    findings.append(with_code(_describe_suspension(subject, found), Code.SUSPENDED_GROUP, topic, group))
             elif retirement := retirements_in(entries, topic).get(group):
-                findings.append(_describe_declaration(subject, retirement.successor))
+                finding = _describe_declaration(subject, retirement.successor)
+                findings.append(with_code(finding, Code.RETIRED_GROUP, topic, group))
     return findings
+
+
+def _describe_suspension(subject: str, suspension: suspensions.Suspension) -> Finding:
+    why = f"It does not consume: {suspension.reason}."
+    problem = "it is suspended"
+    return Finding(Severity.RISKS, subject, "its state", "suspended", "active", why, suspension.fix, problem=problem)
 
 
 def _describe_declaration(subject: str, successor: str) -> Finding:

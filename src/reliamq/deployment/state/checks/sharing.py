@@ -17,6 +17,7 @@ from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Observed
 from reliamq.deployment.state.checks.registrations import identify_among, read_registrations, read_snapshots
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.maintenance import JobRun
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import BrokerUnavailable, Finding, Severity, return_topic
 from reliamq.stores import Databases
@@ -91,8 +92,11 @@ def _describe(layout: Layout, group: GroupKey, others: Sequence[Registration]) -
     topic, name = group
     services = ", ".join(sorted({f"'{registration.service}'" for registration in others}))
     count = len({registration.database_id for registration in others}) + 1
+    handlers = [handler for handler in layout.app.get_handlers() if (handler.topic.name, handler.group) == group]
+    is_stateless = all(handler.effects == "repeatable" for handler in handlers)  # each host may have its own file
+
     finding = Finding(
-        Severity.RISKS,
+        Severity.NOTE if is_stateless else Severity.RISKS,
         f"group '{name}' of topic '{topic}'",
         "the number of databases",
         str(count),
@@ -103,10 +107,7 @@ def _describe(layout: Layout, group: GroupKey, others: Sequence[Registration]) -
         "the other workers took, with 'reliamq reconcile --repair --since all' in each publisher",
         problem=f"its workers use {count} different databases",
     )
-
-    handlers = [handler for handler in layout.app.get_handlers() if (handler.topic.name, handler.group) == group]
-    is_stateless = all(handler.effects == "repeatable" for handler in handlers)  # each host may have its own file
-    return replace(finding, severity=Severity.NOTE) if is_stateless else finding
+    return with_code(finding, Code.SHARED_GROUP, topic, name)
 
 
 class SharingDetector:

@@ -10,6 +10,7 @@ from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups
 from reliamq.group_catalog.tags import BrokerTags, GroupTags, change_tags, read_tags
+from reliamq.parts._finding_codes import Code, with_code
 from reliamq.spi import Finding, GroupListing, KeepsCheckpoints, KeepsMetadata, Severity
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.topics.groups import GroupKey
@@ -87,7 +88,7 @@ async def find_ignored_starts(layout: Layout) -> Sequence[GroupKey]:
 
 def describe_ignored_start(group: GroupKey) -> Finding:
     topic, name = group
-    return Finding(
+    finding = Finding(
         Severity.NOTE,
         f"group '{name}' of topic '{topic}'",
         "start",
@@ -99,3 +100,4 @@ def describe_ignored_start(group: GroupKey) -> Finding:
         f"{topic}', and declare the same start in every service; to handle them, remove start=",
         problem="it starts at the earliest message instead of the latest",
     )
+    return with_code(finding, Code.IGNORED_START, topic, name)
