@@ -11,7 +11,7 @@ The packages, by role:
     integrations  django  fastapi  litestar  starlette  asgi  web  sync
     tools         cli  ui  operations  testing  asyncapi
     control       maintenance  monitoring  group_catalog
-    internals     extensions  brokers  stores  database  telemetry  runtime
+    internals     extensions  brokers  stores  database  outages  telemetry  runtime
 """
 
 from importlib import import_module
