@@ -1,4 +1,4 @@
-"""Health checks, consumer lag and outbox backlog for a running application."""
+"""Health checks, consumer lag, the outbox backlog, and the assessment of what is wrong with an application."""
 
 from reliamq.brokers import open_group_reader as open_group_reader
 from reliamq.monitoring.checks import Check as Check, CheckContext as CheckContext

@@ -25,8 +25,8 @@ from reliamq.topics.groups import SAGA_PREFIX
 __all__ = [
     "STATES",
     "UNATTENDED_SECONDS",
+    "Diagnosis",
     "Level",
-    "Problem",
     "assess_service",
     "assess_unreadable",
     "assess_verification",
@@ -53,8 +53,8 @@ START_CHECK = "Start a worker or a relay, or read its log"
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
-    """Something in a service that needs an operator.
+class Diagnosis:
+    """A problem of a service, which needs an operator.
 
     Attributes:
         code: Identifies the rule. Logic reads this, and never the wording.
@@ -81,18 +81,18 @@ def worst(levels: Iterable[Level]) -> Level:
 
 # --- groups -----------------------------------------------------------------------------------------------------------
 
-UNDECLARED = Problem("undeclared", "warning", "The broker lacks {}.", "Start a worker")
-PAUSED = Problem("paused", "warning", "An operator has paused {}.", "Resume when ready")
-UNATTENDED = Problem("no-consumer", "critical", "Messages are waiting without a consumer in {}.", "Start a worker")
-BEHIND = Problem(
+UNDECLARED = Diagnosis("undeclared", "warning", "The broker lacks {}.", "Start a worker")
+PAUSED = Diagnosis("paused", "warning", "An operator has paused {}.", "Resume when ready")
+UNATTENDED = Diagnosis("no-consumer", "critical", "Messages are waiting without a consumer in {}.", "Start a worker")
+BEHIND = Diagnosis(
     "behind",
     "warning",
     f"Messages have waited for over {format_duration(OLD_MESSAGE_SECONDS)} in {{}}.",
     "Check the retries and the throughput",
 )
-UNREPORTED = Problem("unreported", "unknown", "The broker has not reported all figures of {}.", "Check the broker")
+UNREPORTED = Diagnosis("unreported", "unknown", "The broker has not reported all figures of {}.", "Check the broker")
 
-GROUP_RULES: Mapping[Problem, Callable[[GroupSummary], bool]] = {  # only the first that applies counts
+GROUP_RULES: Mapping[Diagnosis, Callable[[GroupSummary], bool]] = {  # only the first that applies counts
     UNDECLARED: lambda group: group.is_undeclared,
     PAUSED: lambda group: group.is_paused,
     UNATTENDED: lambda group: group.consumers == 0 and _has_waited(group, UNATTENDED_SECONDS),
@@ -105,7 +105,7 @@ def _has_waited(group: GroupSummary, seconds: float) -> bool:
     return bool(group.lag) and (group.oldest_seconds is None or group.oldest_seconds > seconds)
 
 
-def _rule_for(group: GroupSummary) -> Problem | None:
+def _rule_for(group: GroupSummary) -> Diagnosis | None:
     return next((rule for rule, applies in GROUP_RULES.items() if applies(group)), None)
 
 
@@ -114,7 +114,7 @@ def group_level(group: GroupSummary) -> Level:
     return worst([rule.level if rule else "ok", "warning" if group.dead_letters else "ok"])
 
 
-def _assess_groups(summary: ServiceSummary, groups: Sequence[GroupSummary]) -> Iterator[Problem]:
+def _assess_groups(summary: ServiceSummary, groups: Sequence[GroupSummary]) -> Iterator[Diagnosis]:
     for rule in GROUP_RULES:
         matches = [group for group in groups if _rule_for(group) is rule]
         if matches and not (rule is UNREPORTED and summary.errors):
@@ -124,10 +124,10 @@ def _assess_groups(summary: ServiceSummary, groups: Sequence[GroupSummary]) -> I
     if failing := [group for group in groups if group.dead_letters]:
         count = sum(group.dead_letters or 0 for group in failing)
         text = f"There {'is' if count == 1 else 'are'} {format_count(count, 'dead letter')} in {_describe(failing)}."
-        yield Problem("dead-letters", "warning", text, "Fix the cause and replay")
+        yield Diagnosis("dead-letters", "warning", text, "Fix the cause and replay")
 
 
-def _step_for(rule: Problem, summary: ServiceSummary, groups: Sequence[GroupSummary]) -> str:
+def _step_for(rule: Diagnosis, summary: ServiceSummary, groups: Sequence[GroupSummary]) -> str:
     if rule is UNATTENDED and _lacks_database(summary):
         return "Check the database first, because workers stop consuming without it"
 
@@ -147,7 +147,7 @@ def _describe(groups: Sequence[GroupSummary]) -> str:
 
 def assess_service(
     summary: ServiceSummary, groups: Sequence[GroupSummary], owners: Mapping[GroupKey, str]
-) -> Iterator[Problem]:
+) -> Iterator[Diagnosis]:
     """Yield the problems of a service.
 
     Args:
@@ -158,15 +158,15 @@ def assess_service(
     if summary.verification is not None:
         yield from assess_verification(summary.verification, owners)
     elif summary.is_reconciling and not summary.errors:
-        yield Problem("not-reconciled", "unknown", "Sent messages have not been checked.", START_CHECK)
+        yield Diagnosis("not-reconciled", "unknown", "Sent messages have not been checked.", START_CHECK)
 
     if summary.errors:
         text = _first_of(summary.errors[0], len(summary.errors), "further error")
         is_cause = _lacks_database(summary) and any(_rule_for(group) is UNATTENDED for group in summary.own_groups)
-        yield Problem("read-errors", "critical" if is_cause else "unknown", text, "See the overview")
+        yield Diagnosis("read-errors", "critical" if is_cause else "unknown", text, "See the overview")
 
     if {group.consumers for group in summary.own_groups} == {0} and not _lacks_database(summary):
-        yield Problem("no-worker", "unknown", "No worker is running.", "Start one, unless it is restarting")
+        yield Diagnosis("no-worker", "unknown", "No worker is running.", "Start one, unless it is restarting")
 
     yield from _assess_groups(summary, groups)
     yield from _assess_outbox(summary)
@@ -174,14 +174,14 @@ def assess_service(
     if summary.findings:
         first = max(summary.findings, key=lambda finding: finding.is_critical)
         text = _first_of(first.text, len(summary.findings), "further finding")
-        yield Problem("findings", "critical" if first.is_critical else "warning", text, first.fix.removesuffix("."))
+        yield Diagnosis("findings", "critical" if first.is_critical else "warning", text, first.fix.removesuffix("."))
 
 
-def assess_unreadable(error: str, processes: Sequence[ProcessSummary] | None, *, has_dashboard: bool) -> Problem:
+def assess_unreadable(error: str, processes: Sequence[ProcessSummary] | None, *, has_dashboard: bool) -> Diagnosis:
     """Return the problem of a service without a summary. `processes` is None if the broker does not list them."""
     stopped = " The broker lists no live process of it." if processes == [] else ""
     step = "Try its dashboard" if has_dashboard else ""
-    return Problem("unreadable", "unknown", f"It cannot be read: {error}.{stopped}", step)
+    return Diagnosis("unreadable", "unknown", f"It cannot be read: {error}.{stopped}", step)
 
 
 def select_incidents(deployment: Iterable[Finding], audit: Iterable[Finding]) -> list[FindingSummary]:
@@ -194,7 +194,7 @@ def select_incidents(deployment: Iterable[Finding], audit: Iterable[Finding]) ->
     ]
 
 
-def assess_verification(status: VerificationSummary, owners: Mapping[GroupKey, str]) -> Iterator[Problem]:
+def assess_verification(status: VerificationSummary, owners: Mapping[GroupKey, str]) -> Iterator[Diagnosis]:
     """Yield what continuous reconciliation has found, worst first."""
     for state, level in STATES.items():
         if count := getattr(status, state):
@@ -206,12 +206,12 @@ def assess_verification(status: VerificationSummary, owners: Mapping[GroupKey, s
             is_all = sum(getattr(counts, state) for counts in affected) >= count
             where = f"{'' if is_all else ', some of them'} in {abbreviate(names)}" if names else ""
             text = f"{format_count(count, 'sent message')} {'is' if count == 1 else 'are'} {state}{where}."
-            yield Problem(state, level, text, STEPS[state])
+            yield Diagnosis(state, level, text, STEPS[state])
 
     if status.is_stale:
-        yield Problem("reconciliation-overdue", "warning", "Sent messages have not been checked recently.", START_CHECK)
+        yield Diagnosis("overdue-check", "warning", "Sent messages have not been checked recently.", START_CHECK)
     elif (status.unchecked or not status.is_complete) and not status.unknown:
-        yield Problem("partly-reconciled", "unknown", "Sent messages were only partly checked.", "See why")
+        yield Diagnosis("partly-reconciled", "unknown", "Sent messages were only partly checked.", "See why")
 
 
 def _lacks_database(summary: ServiceSummary) -> bool:
@@ -226,14 +226,14 @@ def _first_of(sentence: str, count: int, noun: str) -> str:
 # --- the outbox -------------------------------------------------------------------------------------------------------
 
 
-def _assess_outbox(summary: ServiceSummary) -> Iterator[Problem]:
+def _assess_outbox(summary: ServiceSummary) -> Iterator[Diagnosis]:
     if (age := summary.outbox_oldest_seconds or 0) > UNATTENDED_SECONDS:
         text = f"A message has waited in the outbox for {format_duration(age)}."
-        yield Problem("unsent", "critical", text, "Start a relay, or read its log")
+        yield Diagnosis("unsent", "critical", text, "Start a relay, or read its log")
 
     if summary.parked:
         text = f"The outbox has parked {format_count(summary.parked, 'message')} that the broker rejected."
-        yield Problem("parked", "warning", text, "Fix the cause and requeue")
+        yield Diagnosis("parked", "warning", text, "Fix the cause and requeue")
 
 
 def seems_unattended(outbox: OutboxStatus) -> bool:

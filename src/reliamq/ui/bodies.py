@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
-__all__ = ["Node", "hex_dump", "json_tree"]
+__all__ = ["JsonNode", "hex_dump", "json_tree"]
 
 MAX_NODES = 2000
 MAX_DEPTH = 16
@@ -19,7 +19,7 @@ BYTES_PER_LINE = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class JsonNode:
     """A JSON value.
 
     Attributes:
@@ -33,7 +33,7 @@ class Node:
     name: str
     kind: str
     text: str
-    children: list[Node] | None = None
+    children: list[JsonNode] | None = None
     omitted: int = 0
 
 
@@ -47,7 +47,7 @@ class _Pairs(list[tuple[str, object]]):
     """A JSON object with its original members, including duplicate names."""
 
 
-def json_tree(body_text: str, body_base64: str) -> Node | None:
+def json_tree(body_text: str, body_base64: str) -> JsonNode | None:
     """Return the tree of the decoded body, or else of the stored one, which may be UTF-16. None if neither is JSON."""
     for body in (body_text, base64.b64decode(body_base64)):
         with suppress(ValueError, RecursionError):
@@ -56,11 +56,11 @@ def json_tree(body_text: str, body_base64: str) -> Node | None:
     return None
 
 
-def _build_node(name: str, value: object, depth_left: int, node_counter: Iterator[int]) -> Node:
+def _build_node(name: str, value: object, depth_left: int, node_counter: Iterator[int]) -> JsonNode:
     if not isinstance(value, list):
         return _build_scalar(name, value)
 
-    children: list[Node] = []
+    children: list[JsonNode] = []
     members = value if isinstance(value, _Pairs) else enumerate(value)
     for child_name, child in members:
         if not depth_left or next(node_counter) >= MAX_NODES:
@@ -68,16 +68,16 @@ def _build_node(name: str, value: object, depth_left: int, node_counter: Iterato
         children.append(_build_node(str(child_name), child, depth_left - 1, node_counter))
 
     summary = f"{{{len(value)}}}" if isinstance(value, _Pairs) else f"[{len(value)}]"
-    return Node(name, "many", summary, children, len(value) - len(children))
+    return JsonNode(name, "many", summary, children, len(value) - len(children))
 
 
-def _build_scalar(name: str, value: object) -> Node:
+def _build_scalar(name: str, value: object) -> JsonNode:
     if not isinstance(value, str):  # true, false or null
-        return Node(name, "word", json.dumps(value))
+        return JsonNode(name, "word", json.dumps(value))
 
     kind = "number" if isinstance(value, _Number) else "text"
     ellipsis = "…" if len(value) > MAX_TEXT_LENGTH else ""
-    return Node(name, kind, value[:MAX_TEXT_LENGTH] + ellipsis)
+    return JsonNode(name, kind, value[:MAX_TEXT_LENGTH] + ellipsis)
 
 
 def hex_dump(body_base64: str) -> str:

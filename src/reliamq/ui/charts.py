@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from reliamq.runtime.text import TIME_UNITS
 
-__all__ = ["Chart", "Line", "build_chart"]
+__all__ = ["Chart", "ChartLine", "build_chart"]
 
 WIDTH = 600
 HEIGHT = 100
@@ -23,7 +23,7 @@ Series = tuple[str, Sequence[Any], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class ChartLine:
     """A series as an SVG path."""
 
     label: str
@@ -39,7 +39,7 @@ class Chart:
         x_labels: Times in UTC, from left to right.
     """
 
-    lines: list[Line]
+    lines: list[ChartLine]
     y_labels: list[str]
     x_labels: list[str]
 
@@ -62,7 +62,7 @@ def build_chart(series: Sequence[Series], unit: Literal["count", "rate", "second
 
     return Chart(
         lines=[
-            Line(label, _path(line, start, span, 2 * step * scale))
+            ChartLine(label, _path(line, start, span, 2 * step * scale))
             for (label, _, _), line in zip(series, points, strict=True)
         ],
         y_labels=[_format_tick(2 * step) + suffix, _format_tick(step) + suffix, "0"],

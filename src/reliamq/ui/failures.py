@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pydantic import Field
 
 from reliamq.ui.filters import Failure, Filter
-from reliamq.ui.scans import Bucket, Scan, epoch_hour
+from reliamq.ui.scans import FailureTally, Scan, epoch_hour
 
 __all__ = ["FailureGroups", "FailureList", "PagedFilter", "group_failures", "list_failures"]
 
@@ -63,7 +63,7 @@ class FailureGroup:
     trend: list[int]
 
     @classmethod
-    def of(cls, bucket: Bucket) -> FailureGroup:
+    def of(cls, bucket: FailureTally) -> FailureGroup:
         now = epoch_hour(datetime.now(UTC))
         trend = [bucket.per_hour[hour] for hour in range(now - TREND_HOURS + 1, now + 1)]
         return cls(bucket.last.kind, len(bucket.failures), bucket.first.failed_at, bucket.last, trend)

@@ -11,19 +11,19 @@ from starlette.requests import Request
 from reliamq.ui.params import MAX_BODY_BYTES, Params
 from reliamq.ui.routes import ROUTES
 
-__all__ = ["Credentials", "Login", "login_url", "referring_page", "return_url"]
+__all__ = ["LoginForm", "LoginParams", "login_url", "referring_page", "return_url"]
 
 PAGES = {route.path.removeprefix("/") for route in ROUTES if route.method == "GET"}
 
 
-class Credentials(Params):
+class LoginParams(Params):
     name: str = Field(max_length=1000)
     password: str = Field(max_length=MAX_BODY_BYTES, repr=False)
     next: str = Field(default="", max_length=MAX_BODY_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class LoginForm:
     """The login form.
 
     Attributes:

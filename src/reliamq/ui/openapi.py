@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from reliamq.ui.rendering import Problem
-from reliamq.ui.routes import ROUTES, Route
+from reliamq.ui.routes import ROUTES, HttpRoute
 
 __all__ = ["openapi_document"]
 
@@ -52,7 +52,7 @@ def openapi_document() -> dict[str, Any]:
 
 
 def _operation(
-    route: Route, params_schema: dict[str, Any], result_schema: object, problem_schema: object
+    route: HttpRoute, params_schema: dict[str, Any], result_schema: object, problem_schema: object
 ) -> dict[str, Any]:
     summary, _, description = (getdoc(route.endpoint) or "").partition("\n\n")
     operation: dict[str, Any] = {

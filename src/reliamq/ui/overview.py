@@ -41,7 +41,7 @@ from reliamq.ui.activity import Totals
 from reliamq.ui.audit import AuditPoller
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
 from reliamq.ui.formats import sum_if_known
-from reliamq.ui.system.registry import Registry, read_registry
+from reliamq.ui.system.registry import Registrations, read_registry
 from reliamq.ui.system.results import DataLoss, ServiceProblem
 
 __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
@@ -325,9 +325,9 @@ class OverviewPoller:
             await self._has_all_results.wait()
             await self._audit.has_result.wait()
 
-    def registry(self) -> Registry:
+    def registry(self) -> Registrations:
         result = self._results.get(REGISTRY)
-        return result if isinstance(result, Registry) else Registry()
+        return result if isinstance(result, Registrations) else Registrations()
 
     def losses(self) -> Mapping[str, datetime]:
         """Return when a `database` and a `broker` last lost data. A loss stays while its record cannot be read."""

@@ -23,11 +23,11 @@ from reliamq.spi.arguments import need
 from reliamq.ui.access import Access, User, refuse_cross_site
 from reliamq.ui.background import BackgroundTasks, describe_cause
 from reliamq.ui.jobs import Job
-from reliamq.ui.login import Credentials, Login, login_url, referring_page, return_url
+from reliamq.ui.login import LoginForm, LoginParams, login_url, referring_page, return_url
 from reliamq.ui.openapi import openapi_document
 from reliamq.ui.params import Params, is_from_browser, parse_params, wants_json
 from reliamq.ui.rendering import Problem, render_html
-from reliamq.ui.routes import ROUTES, Endpoints, Route, Switched
+from reliamq.ui.routes import ROUTES, Endpoints, HttpRoute, Switched
 from reliamq.ui.text import as_json
 
 __all__ = ["Page"]
@@ -111,12 +111,12 @@ class Page:
             self._endpoints = Endpoints(self._app, self._background)
         return self._endpoints
 
-    def _route_for(self, route: Route) -> routing.Route:
+    def _route_for(self, route: HttpRoute) -> routing.Route:
         if route.is_for_services:
             return routing.Route(route.path, partial(self._answer_service, route), methods=[route.method])
         return self._protect(route.path, partial(self._dispatch, route), route.method)
 
-    async def _answer_service(self, route: Route, request: Request) -> Response:
+    async def _answer_service(self, route: HttpRoute, request: Request) -> Response:
         """Respond with JSON to a peer, a reader or an operator. The body of any other request is not read."""
         try:
             user = self._access.authenticate_service(request)
@@ -162,7 +162,7 @@ class Page:
 
         return routing.Route(path, handle, methods=[method])
 
-    async def _dispatch(self, route: Route, request: Request, user: User) -> Response:
+    async def _dispatch(self, route: HttpRoute, request: Request, user: User) -> Response:
         params = await parse_params(request, route.params)
         result = await route.endpoint(self._ensure_started(), params, user)
 
@@ -177,7 +177,7 @@ class Page:
 
     def _ask_for_login(self, path: str, request: Request) -> Response:
         if request.method == "POST":
-            form = Login(referring_page(request), error="You are not logged in, so nothing was done.")
+            form = LoginForm(referring_page(request), error="You are not logged in, so nothing was done.")
             return self._render_login(form)
         return RedirectResponse(login_url(path, request), 303, HEADERS)
 
@@ -188,7 +188,7 @@ class Page:
                 raise self._access.login_required()
         except HTTPException:
             if self._can_use_form(request):
-                return self._render_login(Login(target))
+                return self._render_login(LoginForm(target))
             raise
         return RedirectResponse(return_url(target), 303, HEADERS)
 
@@ -196,19 +196,19 @@ class Page:
         if not self._access.has_password:
             raise self._access.login_required()
 
-        credentials = await parse_params(request, Credentials)
+        credentials = await parse_params(request, LoginParams)
         name = credentials.name.strip()
         response = RedirectResponse(return_url(credentials.next), 303, HEADERS)
         if self._access.log_in(request, response, name, credentials.password):
             return response
-        return self._render_login(Login(credentials.next, name, "Wrong password." if name else "Enter your name."))
+        return self._render_login(LoginForm(credentials.next, name, "Wrong password." if name else "Enter your name."))
 
     async def _log_out(self, request: Request) -> Response:
         response = RedirectResponse("./", 303, HEADERS)
         self._access.log_out(request, response)
         return response
 
-    def _render_login(self, form: Login) -> Response:
+    def _render_login(self, form: LoginForm) -> Response:
         # Not 401, which needs a challenge, for which the browser would open its own dialog
         html = render_html(form, user=ANONYMOUS, settings=self._access.settings, service=self._service)
         return HTMLResponse(html, 403 if form.error else 200, HEADERS)

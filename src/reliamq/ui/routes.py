@@ -57,7 +57,7 @@ from reliamq.ui.system.results import SystemView
 from reliamq.ui.tenants import select_tenants
 from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
 
-__all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
+__all__ = ["ROUTES", "Endpoints", "HttpRoute", "JobList", "Switched"]
 
 
 class WhichJob(Params):
@@ -246,7 +246,7 @@ class Endpoints:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class HttpRoute:
     """An entry of the routing table. Only POST routes make changes.
 
     Attributes:
@@ -266,31 +266,31 @@ class Route:
 
 # All paths are on one level, so that relative links work under any mount path, and behind a proxy that rewrites it
 ROUTES = (
-    Route("GET", "/", Endpoints.overview, Params, Overview),
-    Route("GET", "/system", Endpoints.system, SystemParams, SystemView),
-    Route("GET", "/topics", Endpoints.topics, Params, TopicList),
-    Route("GET", "/topic", Endpoints.topic, TopicParams, TopicDetail),
-    Route("GET", "/group", Endpoints.group, GroupParams, GroupDetail),
-    Route("GET", "/retries", Endpoints.retries, GroupRetryParams, RetryList),
-    Route("GET", "/outbox-retries", Endpoints.outbox_retries, OutboxRetryParams, RetryList),
-    Route("GET", "/delayed", Endpoints.delayed, DelayedParams, DelayedList),
-    Route("GET", "/schedules", Endpoints.schedules, ScheduleParams, ScheduleList),
-    Route("GET", "/sagas", Endpoints.sagas, Params, SagaList),
-    Route("GET", "/saga", Endpoints.saga, SagaParams, OpenSagaInstances),
-    Route("GET", "/saga-instance", Endpoints.saga_instance, InstanceParams, SagaInstanceDetail),
-    Route("GET", "/failures", Endpoints.failures, Filter, FailureGroups),
-    Route("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
-    Route("GET", "/search", Endpoints.search, SearchParams, History),
-    Route("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
-    Route("POST", "/evidence", Endpoints.evidence, EvidenceRequest, EvidenceAnswer, is_for_services=True),
-    Route("GET", "/reconciliation", Endpoints.reconciliation, ReportParams, ReconciliationReport),
-    Route("GET", "/repair", Endpoints.repair_preview, CheckParams, RepairPreview),
-    Route("POST", "/repair", Endpoints.repair, RepairOrder, RepairJob),
-    Route("POST", "/review", Endpoints.review, ReviewOrder, ReviewJob),
-    Route("GET", "/jobs", Endpoints.jobs, Params, JobList),
-    Route("POST", "/jobs", Endpoints.order, Order, Count | Job),
-    Route("GET", "/job", Endpoints.job, WhichJob, Job),
-    Route("POST", "/cancel", Endpoints.cancel, WhichJob, Job),
-    Route("POST", "/pause", Endpoints.pause, WhichGroup, Switched),
-    Route("POST", "/resume", Endpoints.resume, WhichGroup, Switched),
+    HttpRoute("GET", "/", Endpoints.overview, Params, Overview),
+    HttpRoute("GET", "/system", Endpoints.system, SystemParams, SystemView),
+    HttpRoute("GET", "/topics", Endpoints.topics, Params, TopicList),
+    HttpRoute("GET", "/topic", Endpoints.topic, TopicParams, TopicDetail),
+    HttpRoute("GET", "/group", Endpoints.group, GroupParams, GroupDetail),
+    HttpRoute("GET", "/retries", Endpoints.retries, GroupRetryParams, RetryList),
+    HttpRoute("GET", "/outbox-retries", Endpoints.outbox_retries, OutboxRetryParams, RetryList),
+    HttpRoute("GET", "/delayed", Endpoints.delayed, DelayedParams, DelayedList),
+    HttpRoute("GET", "/schedules", Endpoints.schedules, ScheduleParams, ScheduleList),
+    HttpRoute("GET", "/sagas", Endpoints.sagas, Params, SagaList),
+    HttpRoute("GET", "/saga", Endpoints.saga, SagaParams, OpenSagaInstances),
+    HttpRoute("GET", "/saga-instance", Endpoints.saga_instance, InstanceParams, SagaInstanceDetail),
+    HttpRoute("GET", "/failures", Endpoints.failures, Filter, FailureGroups),
+    HttpRoute("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
+    HttpRoute("GET", "/search", Endpoints.search, SearchParams, History),
+    HttpRoute("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
+    HttpRoute("POST", "/evidence", Endpoints.evidence, EvidenceRequest, EvidenceAnswer, is_for_services=True),
+    HttpRoute("GET", "/reconciliation", Endpoints.reconciliation, ReportParams, ReconciliationReport),
+    HttpRoute("GET", "/repair", Endpoints.repair_preview, CheckParams, RepairPreview),
+    HttpRoute("POST", "/repair", Endpoints.repair, RepairOrder, RepairJob),
+    HttpRoute("POST", "/review", Endpoints.review, ReviewOrder, ReviewJob),
+    HttpRoute("GET", "/jobs", Endpoints.jobs, Params, JobList),
+    HttpRoute("POST", "/jobs", Endpoints.order, Order, Count | Job),
+    HttpRoute("GET", "/job", Endpoints.job, WhichJob, Job),
+    HttpRoute("POST", "/cancel", Endpoints.cancel, WhichJob, Job),
+    HttpRoute("POST", "/pause", Endpoints.pause, WhichGroup, Switched),
+    HttpRoute("POST", "/resume", Endpoints.resume, WhichGroup, Switched),
 )

@@ -16,7 +16,7 @@ from reliamq.ui.background import BackgroundTasks, describe_cause
 from reliamq.ui.failed_messages import Place, failed_messages_in
 from reliamq.ui.filters import Failure, Filter, contains_text, non_sensitive_topics
 
-__all__ = ["Bucket", "Scan", "ScanCache", "epoch_hour"]
+__all__ = ["FailureTally", "Scan", "ScanCache", "epoch_hour"]
 
 CacheKey = tuple[Place, str]
 """The place that is scanned, and the search text."""
@@ -33,7 +33,7 @@ COMPLETION_WAIT_SECONDS = 0.3
 
 
 @dataclass(slots=True)
-class Bucket:
+class FailureTally:
     """The failures with the same topic, group, handler and error.
 
     Attributes:
@@ -78,7 +78,7 @@ class Scan:
         self.has_results = asyncio.Event()
         self.finished = asyncio.Event()
         self.expires_at = inf
-        self._buckets: dict[str, Bucket] = {}
+        self._buckets: dict[str, FailureTally] = {}
         self._by_ref: dict[str, Failure] = {}
 
     def add(self, failure: Failure) -> None:
@@ -91,11 +91,11 @@ class Scan:
 
         self._by_ref[failure.ref] = failure
         if failure.kind not in self._buckets:
-            self._buckets[failure.kind] = Bucket(failure, failure)
+            self._buckets[failure.kind] = FailureTally(failure, failure)
         self._buckets[failure.kind].add(failure)
         self.has_results.set()
 
-    def buckets(self, params: Filter) -> list[Bucket]:
+    def buckets(self, params: Filter) -> list[FailureTally]:
         return [bucket for bucket in self._buckets.values() if bucket.failures and params.matches(bucket.last)]
 
     def failures(self, params: Filter) -> Iterator[Failure]:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from reliamq.history.results import GroupOutcome, GroupState, MessageHistory, MessageState
 
-__all__ = ["TONES", "Step", "timeline_of"]
+__all__ = ["TONES", "TimelineStep", "timeline_of"]
 
 TONES: dict[str, str] = {
     MessageState.DELAYED: "",
@@ -35,7 +35,7 @@ NEVER = datetime.max.replace(tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class TimelineStep:
     """Something that has happened to a message, or its current state.
 
     Attributes:
@@ -54,7 +54,7 @@ class Step:
     elapsed_seconds: float | None = None
 
 
-def timeline_of(message: MessageHistory) -> list[Step]:
+def timeline_of(message: MessageHistory) -> list[TimelineStep]:
     """Return the steps of the publisher, and then those of all groups by time."""
     # Not sorted together, because a handler can start before the relay has recorded the broker's confirmation
     consuming = [step for outcome in message.groups for step in _group_steps(outcome)]
@@ -69,31 +69,31 @@ def timeline_of(message: MessageHistory) -> list[Step]:
     ]
 
 
-def _publishing_steps(message: MessageHistory) -> Iterator[Step]:
+def _publishing_steps(message: MessageHistory) -> Iterator[TimelineStep]:
     state = message.state
     if state is MessageState.UNRECORDED:
         detail = "No outbox has a row for it. It was published directly, or outbox.keep does not retain it."
-        yield Step("Published", "", message.created_at, detail)
+        yield TimelineStep("Published", "", message.created_at, detail)
         return
 
-    yield Step("Created", "good", message.created_at)
+    yield TimelineStep("Created", "good", message.created_at)
     if message.due_at is not None:
-        yield Step("Due", "" if state is MessageState.DELAYED else "good", message.due_at)
+        yield TimelineStep("Due", "" if state is MessageState.DELAYED else "good", message.due_at)
 
     if state is MessageState.SENT:
-        yield Step("Sent", TONES[state], message.sent_at)
+        yield TimelineStep("Sent", TONES[state], message.sent_at)
     elif state is MessageState.PARKED:
-        yield Step("Parked", TONES[state], message.parked_at, message.error or "")
+        yield TimelineStep("Parked", TONES[state], message.parked_at, message.error or "")
     elif state is MessageState.UNSENT:
-        yield Step("Unsent", TONES[state], None, message.error or "It is waiting for a relay.")
+        yield TimelineStep("Unsent", TONES[state], None, message.error or "It is waiting for a relay.")
 
 
-def _group_steps(outcome: GroupOutcome) -> Iterator[Step]:
+def _group_steps(outcome: GroupOutcome) -> Iterator[TimelineStep]:
     for failure in outcome.failures:
-        yield Step(f"Attempt {failure.number} failed", "warn", failure.at, failure.error, outcome)
+        yield TimelineStep(f"Attempt {failure.number} failed", "warn", failure.at, failure.error, outcome)
 
     # A dead letter is created just before its last attempt is recorded
     at = outcome.at and max([outcome.at, *(failure.at for failure in outcome.failures)])
     detail = outcome.detail or EXPLANATIONS.get(outcome.state, "")
     retry_at = outcome.failures[-1].retry_at if outcome.state is GroupState.RETRYING and outcome.failures else None
-    yield Step(outcome.state.capitalize(), TONES[outcome.state], at, detail, outcome, retry_at)
+    yield TimelineStep(outcome.state.capitalize(), TONES[outcome.state], at, detail, outcome, retry_at)

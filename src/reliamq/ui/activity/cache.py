@@ -13,7 +13,7 @@ from reliamq.telemetry import otel
 from reliamq.topics.groups import GroupKey
 from reliamq.ui.activity import notes
 from reliamq.ui.activity.latency import Latency, measure_latency
-from reliamq.ui.activity.records import Records, find_records
+from reliamq.ui.activity.records import ActivityTables, find_records
 from reliamq.ui.activity.throughput import RowCounter, Throughput
 from reliamq.ui.activity.totals import Totals, sum_totals
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_timeout
@@ -130,7 +130,7 @@ class ActivityCache:
         rates |= {group: self._handled(records, group) for group in groups}
         return Activity(rates, latencies, records.troubles, totals=sum_totals(self._app, records, self._counter))
 
-    def _sent(self, records: Records, topic: str) -> Throughput:
+    def _sent(self, records: ActivityTables, topic: str) -> Throughput:
         keeps_rows = bool(self._app.settings.outbox.keep)
         if not records.sent():
             return Throughput(note=notes.NO_OUTBOX if keeps_rows else notes.NOT_KEPT)
@@ -140,7 +140,7 @@ class ActivityCache:
             return Throughput(note=notes.NOT_KEPT)  # other services have sent nothing, but this one may have
         return throughput
 
-    def _handled(self, records: Records, group: GroupKey) -> Throughput:
+    def _handled(self, records: ActivityTables, group: GroupKey) -> Throughput:
         if tables := records.handled_by(group):
             return self._counter.throughput(
                 tables, {group}, notes.PARTLY_RECORDED if group in records.unrecorded else ""

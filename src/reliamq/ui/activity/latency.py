@@ -16,7 +16,7 @@ from reliamq.history.storage.indexes import missing_indexes
 from reliamq.outbox.due import WAS_DUE_HEADER
 from reliamq.outbox.table import outbox_tables
 from reliamq.topics.groups import GroupKey
-from reliamq.ui.activity.records import Records, RecordTable
+from reliamq.ui.activity.records import ActivityTables, RecordTable
 from reliamq.ui.activity.throughput import WINDOW_SECONDS
 
 __all__ = ["Latency", "measure_latency"]
@@ -45,7 +45,7 @@ class Latency:
     note: str = ""
 
 
-async def measure_latency(records: Records, group: GroupKey, limit: int) -> Latency:
+async def measure_latency(records: ActivityTables, group: GroupKey, limit: int) -> Latency:
     """Return the latency of a group, from up to `limit` of the newest rows of each of its tables."""
     handled: dict[str, float] = {}
     for table in records.handled_by(group):

@@ -22,7 +22,7 @@ from reliamq.stores.history_tables import Event, Evidence, history_tables
 from reliamq.topics.groups import GroupKey
 from reliamq.ui.background import describe_cause
 
-__all__ = ["RecordTable", "Records", "describe_source", "find_records"]
+__all__ = ["ActivityTables", "RecordTable", "describe_source", "find_records"]
 
 
 SOURCE_TIMEOUT_SECONDS = 10.0
@@ -72,7 +72,7 @@ class RecordTable:
 
 
 @dataclass(slots=True)
-class Records:
+class ActivityTables:
     """The tables of all services and tenants.
 
     Attributes:
@@ -107,7 +107,7 @@ class Records:
             )
 
 
-async def find_records(sources: Sources, keep_seconds: float) -> Records:
+async def find_records(sources: Sources, keep_seconds: float) -> ActivityTables:
     """Return the existing tables. `keep_seconds` is the application's own `outbox.keep`."""
     all_sources: dict[tuple[str | None, str | None], Source] = {}
     for tenant in await sources.tenants():
@@ -118,7 +118,7 @@ async def find_records(sources: Sources, keep_seconds: float) -> Records:
     for source in all_sources.values():
         by_location.setdefault(_location(source), source)
 
-    records = Records()
+    records = ActivityTables()
     for source in by_location.values():
         retention = keep_seconds if source.service is None else math.inf
         async with records.reading(source), source.reading.connect() as connection:
@@ -126,7 +126,7 @@ async def find_records(sources: Sources, keep_seconds: float) -> Records:
     return records
 
 
-def _add_tables(connection: Connection, records: Records, source: Source, sent_retention: float) -> None:
+def _add_tables(connection: Connection, records: ActivityTables, source: Source, sent_retention: float) -> None:
     sent = outbox_tables(source.tables).sent
     if sent_retention and has_table(connection, sent):
         records.tables.append(RecordTable(source, sent, sent.c.sent_at, 0, sent_retention, None, true()))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from reliamq.app import Reliamq
 from reliamq.topics.groups import GroupKey
 from reliamq.ui.activity import notes
-from reliamq.ui.activity.records import Records, RecordTable
+from reliamq.ui.activity.records import ActivityTables, RecordTable
 from reliamq.ui.activity.throughput import RowCounter, Throughput
 
 __all__ = ["Totals", "sum_totals"]
@@ -35,7 +35,7 @@ class Totals:
         return cls(Throughput(note=note), Throughput(note=note), Throughput(note=note), is_ready)
 
 
-def sum_totals(app: Reliamq, records: Records, counter: RowCounter) -> Totals:
+def sum_totals(app: Reliamq, records: ActivityTables, counter: RowCounter) -> Totals:
     """Return the totals. `counter` must have counted the tables of `records`."""
     is_partial = any(source.service is None for source in records.failed)
     own_tables = [table for table in records.tables if table.source.service is None]

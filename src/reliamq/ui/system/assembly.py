@@ -11,8 +11,8 @@ from starlette.exceptions import HTTPException
 from reliamq.monitoring.ages import Age, group_age, outbox_age
 from reliamq.monitoring.assessment import (
     STATES,
+    Diagnosis,
     Level,
-    Problem,
     assess_service,
     assess_unreadable,
     group_level,
@@ -24,7 +24,7 @@ from reliamq.ui.formats import sum_if_known
 from reliamq.ui.system.inventory import LOCAL, KnownService
 from reliamq.ui.system.losses import find_losses
 from reliamq.ui.system.results import NO_SENT_ROWS, DataLoss, GroupFlow, ServiceProblem, ServiceView, SystemView
-from reliamq.ui.system.verification import NOT_CHECKED, Publisher
+from reliamq.ui.system.verification import NOT_CHECKED, SendingService
 
 __all__ = ["assemble", "focus_on", "list_system_ages"]
 
@@ -39,7 +39,7 @@ class _Group:
 
 
 def assemble(services: Sequence[KnownService]) -> SystemView:
-    publishers = [Publisher(service) for service in services]
+    publishers = [SendingService(service) for service in services]
     losses = find_losses(publishers)
     groups = list(_list_groups(services))
     flows = list(_build_flows(groups, publishers, losses))
@@ -71,7 +71,7 @@ def _list_problems(
     return [ServiceProblem(each.level, service.name, each.text, each.step, _link(service, each)) for each in problems]
 
 
-def _link(service: KnownService, problem: Problem) -> str | None:
+def _link(service: KnownService, problem: Diagnosis) -> str | None:
     """Return the page of a service's dashboard for the next step."""
     if problem.group is not None:
         return service.link("group", topic=problem.group[0], group=problem.group[1])
@@ -141,9 +141,9 @@ def _list_groups(services: Sequence[KnownService]) -> Iterator[_Group]:
 
 
 def _build_flows(
-    groups: Sequence[_Group], publishers: Sequence[Publisher], losses: Sequence[DataLoss]
+    groups: Sequence[_Group], publishers: Sequence[SendingService], losses: Sequence[DataLoss]
 ) -> Iterator[GroupFlow]:
-    by_topic = defaultdict[str, list[Publisher]](list)
+    by_topic = defaultdict[str, list[SendingService]](list)
     for publisher in publishers:
         for topic in publisher.topics:
             by_topic[topic].append(publisher)
@@ -182,7 +182,7 @@ def _build_flows(
         )
 
 
-def _covered_topics(publishers: Sequence[Publisher]) -> set[str]:
+def _covered_topics(publishers: Sequence[SendingService]) -> set[str]:
     """Return the topics whose sent rows a current check would have found."""
     covered: set[str] = set()
     uncertain: set[str] = set()
@@ -208,7 +208,10 @@ def _publisher_names(services: Sequence[KnownService]) -> Mapping[str, list[str]
 
 
 def _describe_service(
-    publisher: Publisher, problems: Sequence[ServiceProblem], flows: Sequence[GroupFlow], losses: Sequence[DataLoss]
+    publisher: SendingService,
+    problems: Sequence[ServiceProblem],
+    flows: Sequence[GroupFlow],
+    losses: Sequence[DataLoss],
 ) -> ServiceView:
     service = publisher.service
     summary = service.summary

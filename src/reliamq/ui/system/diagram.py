@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.monitoring.assessment import Level, rank, worst
-from reliamq.ui.system.layout import Layout, Slot, arrange
+from reliamq.ui.system.layout import Arrangement, Slot, arrange
 from reliamq.ui.system.results import GroupFlow, ServiceView, SystemView
 
 __all__ = ["Diagram", "build_diagram"]
@@ -102,7 +102,7 @@ def _arrow_ends(rows: Sequence[tuple[int, GroupFlow]], flows: list[GroupFlow]) -
 class _Grid:
     """Converts a layout to coordinates."""
 
-    def __init__(self, layout: Layout, box_width: int) -> None:
+    def __init__(self, layout: Arrangement, box_width: int) -> None:
         self.layout = layout
         self._box_width = box_width
         self._step = min(2.0 * box_width, (WIDTH - MARGIN - ARC - box_width) / max(1, *layout.columns.values()))

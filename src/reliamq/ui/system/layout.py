@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import fmean
 
-__all__ = ["Layout", "Slot", "arrange"]
+__all__ = ["Arrangement", "Slot", "arrange"]
 
 GAP = 20
 SWEEPS = 4
@@ -23,7 +23,7 @@ Slot = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class Arrangement:
     """The column of each node, the top of each slot, and the slots along each edge, including both ends."""
 
     columns: Mapping[str, int]
@@ -32,7 +32,7 @@ class Layout:
     height: float
 
 
-def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns: int) -> Layout:
+def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns: int) -> Arrangement:
     """Lay out nodes with these heights. In a cycle, the edges with the least weight tend to point left."""
     columns = _assign_columns(sorted(heights), weights, max_columns)
     routes = _route(sorted(weights), columns)
@@ -55,7 +55,7 @@ def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns
         stack.sort(key=lambda slot: fmean(middles[other] for other in neighbors[slot] or [slot]))
         middles |= _spread(stack, sizes, height)
 
-    return Layout(columns, {slot: middle - sizes[slot] / 2 for slot, middle in middles.items()}, routes, height)
+    return Arrangement(columns, {slot: middle - sizes[slot] / 2 for slot, middle in middles.items()}, routes, height)
 
 
 def _assign_columns(nodes: Collection[str], weights: Mapping[Edge, int], max_columns: int) -> dict[str, int]:

@@ -12,7 +12,7 @@ from reliamq.monitoring.summary import GroupKey
 from reliamq.runtime.text import abbreviate
 from reliamq.ui.system.inventory import KnownService
 from reliamq.ui.system.results import DataLoss, RepairDuty, Verdict
-from reliamq.ui.system.verification import Publisher
+from reliamq.ui.system.verification import SendingService
 
 __all__ = ["find_losses"]
 
@@ -25,7 +25,7 @@ ADVICE = {
 }
 
 
-def find_losses(publishers: Sequence[Publisher]) -> list[DataLoss]:
+def find_losses(publishers: Sequence[SendingService]) -> list[DataLoss]:
     """Return the losses of all services, open ones first. Those that noticed a loss of a broker share one entry."""
     summaries = [(each.service, each.service.last_summary) for each in publishers if each.service.last_summary]
     losses = [
@@ -42,7 +42,7 @@ def find_losses(publishers: Sequence[Publisher]) -> list[DataLoss]:
     return sorted(filter(_is_relevant, losses), key=lambda loss: not loss.is_open)
 
 
-def _groups_of(topics: set[str], publishers: Sequence[Publisher]) -> set[GroupKey]:
+def _groups_of(topics: set[str], publishers: Sequence[SendingService]) -> set[GroupKey]:
     """Ask all services, because the broker may have lost the groups too. A topic without any gets an unnamed one."""
     known: set[GroupKey] = set()
     for publisher in publishers:
@@ -63,7 +63,7 @@ def _assess(
     services: Sequence[KnownService],
     noticed_at: datetime,
     groups: Collection[GroupKey],
-    publishers: Sequence[Publisher],
+    publishers: Sequence[SendingService],
 ) -> DataLoss:
     unsent = {topic for topic, _ in groups}.difference(*(publisher.topics for publisher in publishers))
     duties = []
@@ -99,12 +99,12 @@ def _assess(
     return DataLoss(server, [service.name for service in services], noticed_at, is_open, advice, duties)
 
 
-def _outstanding(publisher: Publisher, groups: Collection[GroupKey], noticed_at: datetime) -> Verdict | None:
+def _outstanding(publisher: SendingService, groups: Collection[GroupKey], noticed_at: datetime) -> Verdict | None:
     """Return what keeps a publisher from confirming that these groups have recovered, or None."""
     service = publisher.service
     status = publisher.status
     if service.summary is None:
-        last_seen = Publisher(replace(service, summary=service.last_summary))
+        last_seen = SendingService(replace(service, summary=service.last_summary))
         if last_seen.status is not None and _outstanding(last_seen, groups, noticed_at) is None:
             return None
         if not service.url and service.last_summary is None:

@@ -14,13 +14,13 @@ from reliamq.monitoring.summary import ProcessSummary
 from reliamq.spi import ReliamqError
 from reliamq.ui.background import describe_cause, with_timeout
 
-__all__ = ["Registry", "read_registry", "summarize_processes"]
+__all__ = ["Registrations", "read_registry", "summarize_processes"]
 
 logger = logging.getLogger("reliamq.ui")
 
 
 @dataclass(frozen=True, slots=True)
-class Registry:
+class Registrations:
     """The id of this service's database, and the registered services, which are None if they cannot be read."""
 
     database_id: str = ""
@@ -38,17 +38,17 @@ class Registry:
         return not (database_id and self.database_id) or share_origin(database_id, self.database_id)
 
 
-async def read_registry(app: Reliamq) -> Registry:
+async def read_registry(app: Reliamq) -> Registrations:
     async with databases_of(app) as databases:
         service = await identify_service(databases, may_write=False)
     if not any(map(has_metadata, brokers_of(app.backend).backends())):
-        return Registry(service.database_id)
+        return Registrations(service.database_id)
 
     try:
-        return Registry(service.database_id, await with_timeout(read_registered_services(app.backend)))
+        return Registrations(service.database_id, await with_timeout(read_registered_services(app.backend)))
     except (ReliamqError, OSError) as error:  # the lag reports an outage, and the audit a missing permission
         logger.debug("cannot list the processes: %s", describe_cause(error))
-        return Registry(service.database_id)
+        return Registrations(service.database_id)
 
 
 def summarize_processes(entry: RegisteredService) -> list[ProcessSummary]:

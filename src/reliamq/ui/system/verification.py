@@ -9,12 +9,12 @@ from reliamq.monitoring.summary import GroupCounts, GroupKey, VerificationSummar
 from reliamq.ui.system.inventory import KnownService
 from reliamq.ui.system.results import Verdict
 
-__all__ = ["NOT_CHECKED", "Publisher"]
+__all__ = ["NOT_CHECKED", "SendingService"]
 
 NOT_CHECKED = Verdict("unknown", "not checked")
 
 
-class Publisher:
+class SendingService:
     """A service as the sender of messages.
 
     Attributes:
