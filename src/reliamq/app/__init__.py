@@ -5,17 +5,17 @@ others are for reliamq's own commands and integrations.
 """
 
 from reliamq.app.application import Reliamq as Reliamq, status_reader as status_reader
+from reliamq.app.base import (
+    broker_optional as broker_optional,
+    databases_of as databases_of,
+    sessions_of as sessions_of,
+)
 from reliamq.app.environment import Environment as Environment
 from reliamq.app.guards import (
     MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
 )
 from reliamq.app.internals import Internals as Internals
-from reliamq.app.lifecycle import (
-    broker_optional as broker_optional,
-    databases_of as databases_of,
-    sessions_of as sessions_of,
-)
 from reliamq.app.registry import Registry as Registry
 from reliamq.app.router import Router as Router
 from reliamq.app.transactions import (

@@ -1,7 +1,7 @@
 """The application object: users declare topics and handlers on it, and open it to publish and to consume.
 
-`Reliamq` inherits its decorators from `Declarations`, and opening and publishing from `Lifecycle`. The methods here
-delegate to the packages that implement them.
+`Reliamq` inherits its decorators from `Declarations`, publishing from `ApplicationBase`, and opening from `Lifecycle`.
+The methods here delegate to the packages that implement them.
 """
 
 from __future__ import annotations
@@ -20,19 +20,17 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import anyio
 
+from reliamq.app.base import databases_of, sessions_of
 from reliamq.app.connect_hooks import connection_class_of_hook
 from reliamq.app.environment import Environment
 from reliamq.app.features import Features
-from reliamq.app.lifecycle import Lifecycle, databases_of, sessions_of
+from reliamq.app.lifecycle import Lifecycle
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
-from reliamq.app.relay import run_relays
-from reliamq.app.session_setup import with_contexts
-from reliamq.app.worker import Worker
+from reliamq.app.startup import Role, Startup, run_steps
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
 from reliamq.deployment.state.checks.retired_groups import check_resume
-from reliamq.durability.reporting import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.handlers.sessions import session_base
@@ -121,8 +119,7 @@ class Reliamq(Lifecycle):
             lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
             tenants=tenants,
         )
-        self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems, self._obstacles)
-        self._loss_reporters = LossReporters()
+        self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems)
         self._web_lifespans: list[Any] = []
         self._is_attached = False
         self._serves_requests = False
@@ -259,6 +256,8 @@ class Reliamq(Lifecycle):
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
         """Send the messages in the outbox, or in the outboxes of all tenants, until `stop` is set (O1–O8).
 
+        In a closed application, this makes the checks of `async with app` first, and waits for unavailable servers.
+
         Args:
             stop: Ends the relay.
             store: Replaces the configured outbox. It is rejected with tenants, because its messages would lack their
@@ -270,16 +269,6 @@ class Reliamq(Lifecycle):
             await stop.wait()
             return
 
-        if self._startup is not None and self._startup.is_pending:
-            async with self._health.running(
-                [ComponentHealth("the relay", problem="it is waiting for the broker")], stop
-            ):
-                if not await self._startup.wait_until_connected(stop):
-                    return
-
-        if not await self._features.environment.admit(stop, is_open=self.is_open):
-            return
-
         @asynccontextmanager
         async def open_outbox() -> AsyncIterator[OutboxClaims]:
             if store is not None:
@@ -289,23 +278,12 @@ class Reliamq(Lifecycle):
             async with self.outbox_store() as configured:
                 yield WithoutCleaning(configured)
 
-        await self._features.schedule_owners.load()
-        brokers = self._brokers_for_publishing()
-        async with databases_of(self) as databases:
-            await databases.verify_application_engines()
-            await run_relays(
-                databases,
-                open_outbox,
-                registry=self._registry,
-                features=self._features,
-                maintenance=self._maintenance,
-                brokers=brokers,
-                connect=self._open_publisher,
-                health=self._health,
-                reporters=self._loss_reporters,
-                may_stand_by=self._may_stand_by and store is None,
-                stop=stop,
-            )
+        outer = self._outer_startup
+        role = Role.STANDALONE_RELAY if outer is None else Role.INNER_RELAY
+        startup = Startup(self, self._health, role, stop, outer=outer, open_outbox=open_outbox)
+        async with startup.stack:
+            if await run_steps(startup):
+                await startup.relay.run(may_stand_by=self._may_stand_by and store is None)
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
@@ -344,6 +322,8 @@ class Reliamq(Lifecycle):
         Cancellation cancels the handlers, but the threads of plain `def` handlers keep running. Their messages are
         redelivered to other workers.
 
+        In a closed application, this makes the checks of `async with app` first, and waits for unavailable servers.
+
         Args:
             stop: Ends the worker.
             groups: Run only the handlers of these consumer groups. Messages for other groups stay on the broker.
@@ -355,39 +335,26 @@ class Reliamq(Lifecycle):
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
 
-        selection = self._registry.select(groups, topics)
+        self._registry.select(groups, topics)  # rejects an unknown name before anything waits
         if self._defers_to_harness:
             await stop.wait()
             return
 
-        if self._startup is not None and not await self._startup.wait_until_connected(stop):
-            return
-
-        registry = self._environment.registry_for_worker(selection)
-        registry.handlers = with_contexts(registry.handlers, self._session_factories)
-        databases = databases_of(self)
-        worker = Worker(
-            settings=self.settings,
-            environment=self._environment,
-            backend=self.backend,
-            databases=databases,
-            registry=registry,
-            guards=self._create_guards(registry.all_handlers(), databases),
-            features=self._features,
-            maintenance=self._maintenance,
-            reporters=self._loss_reporters,
-            stop=stop,
-        )
+        outer = self._outer_startup
+        role = Role.STANDALONE_WORKER if outer is None else Role.INNER_WORKER
+        startup = Startup(self, self._health, role, stop, outer=outer, groups=groups, topics=topics)
         self._running_workers += 1
         try:
-            await worker.run(self._health, is_open=self.is_open)
+            async with startup.stack:
+                if await run_steps(startup):
+                    await startup.worker.consume()
         finally:
             self._running_workers -= 1
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
-        await self._features.schedule_owners.load()
+        await self._prepare(Role.QUERY)
         history = self._dead_letter_history()
         async with self.backend.dead_letters() as dead_letters, history.recording_removals() as record_removal:
             is_checked = False
@@ -395,7 +362,7 @@ class Reliamq(Lifecycle):
             async def before_removal(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
                 nonlocal is_checked
                 if not is_checked and not is_replayed:  # the publisher of a replay has checked its broker
-                    await self._features.environment.guard.check_change()
+                    await self._prepare(Role.CHANGE)
                     is_checked = True
                 await record_removal(records, is_replayed=is_replayed)
 
@@ -433,7 +400,7 @@ class Reliamq(Lifecycle):
             ConfigurationError: An argument is invalid, or the tenant is unknown.
             OSError: The application's database is unreachable. This may also be a SQLAlchemy error.
         """
-        await self._features.schedule_owners.load()
+        await self._prepare(Role.QUERY)
         return await self._features.history.look_up(query, tenant=tenant, limit=limit)
 
     async def reconcile(
@@ -460,7 +427,7 @@ class Reliamq(Lifecycle):
             ConfigurationError: An argument is invalid, or sent rows are not kept.
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
-        await self._features.schedule_owners.load()
+        await self._prepare(Role.QUERY)
         return await self._features.history.reconcile(since=since, until=until, tenant=tenant, repair=repair)
 
     # --- pausing ---------------------------------------------------------------------------------------------------
@@ -544,9 +511,6 @@ class Reliamq(Lifecycle):
         """
         await self._health.watch()
 
-    def _obstacles(self) -> list[str]:
-        return [obstacle for extension in self._features.extensions for obstacle in extension.obstacles()]
-
     async def _poll_gauges(self, health: ComponentHealth) -> None:
         extensions = self._features.extensions
         gauges = [gauge for extension in extensions for gauge in extension.gauges(self.settings)]
@@ -563,7 +527,7 @@ class Reliamq(Lifecycle):
 @asynccontextmanager
 async def status_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Open a function that returns the status of an application, over connections that stay open between calls."""
-    await app._features.schedule_owners.load()
+    await app._prepare(Role.QUERY)
 
     hooks = [extension.status for extension in app._features.extensions]
     brokers = brokers_of(app.backend)

@@ -15,6 +15,7 @@ from reliamq.deployment.declarations.schedule_owners import ScheduleOwners
 from reliamq.deployment.environment.extension import EnvironmentExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
+from reliamq.deployment.registry.extension import RegistryExtension
 from reliamq.deployment.relays.extension import RelayExtension
 from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
@@ -36,6 +37,7 @@ from reliamq.topics.transforms import CLAIM_CHECK_TYPE
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table
 
+    from reliamq.claim_check.extension import ClaimCheckExtension
     from reliamq.sagas import Saga
     from reliamq.sagas.extension import SagaExtension
     from reliamq.sagas.runner import CurrentTransaction
@@ -47,67 +49,75 @@ class Features:
     """The features of one application. Sagas and claim checks are imported when it first uses them.
 
     Attributes:
-        extensions: All extensions, in the order in which their hooks are called.
+        context: The application as its features see it.
+        extensions: All extensions.
         environment: The extension that checks the marks of the servers.
         schedules: The extension for schedules.
-        schedule_owners: The extension that chooses their topics.
+        schedule_owners: Chooses their topics.
         history: The extension for message history and reconciliation.
         relays: The extension that protects the outbox from relays with other settings.
+        registry: The extension that registers the process on its brokers.
+        declarations: The extension that compares those registrations.
+        migration: The extension that follows the routes of topics.
+        saga_extension: The extension for sagas, if there are any.
+        claim_checks: The extension for claim checks, if a topic has one.
     """
 
     def __init__(self, app: AppContext, schedules: dict[str, Schedule], tenants: Tenants | None) -> None:
-        self._app = app
-        self._sagas: SagaExtension | None = None
-        self._has_claim_checks = False
-
+        self.context = app
         self.extensions: list[Extension] = []
+        self.saga_extension: SagaExtension | None = None
+        self.claim_checks: ClaimCheckExtension | None = None
+
         self.environment = EnvironmentExtension(app)
         self.schedules = ScheduleExtension(app, schedules)
         self.schedule_owners = ScheduleOwners(app, schedules, self.schedules.move)
         self.relays = RelayExtension(app)
         self.history = HistoryExtension(replace(app, opened=self.relays.opened_for_resending))
-        migration = MigrationExtension(app)
+        self.registry = RegistryExtension(app)
+        self.declarations = DeclarationsExtension(app, self.registry.sessions, schedules)
+        self.migration = MigrationExtension(app, self.registry)
 
         self.add(self.environment)
-        self.add(self.schedule_owners)
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))
         self.add(self.relays)
         self.add(self.history)
-        self.add(DeclarationsExtension(app, migration.sessions, schedules))
-        self.add(migration)
+        self.add(self.registry)
+        self.add(self.declarations)
+        self.add(self.migration)
         if tenants is not None:
             self.add(TenantExtension())
 
     def add(self, extension: Extension) -> None:
         """Add an extension, before any handler that takes its parameters."""
         self.extensions.append(extension)
-        self._app.handler_factory.parameters.update(extension.parameters())
+        self.context.handler_factory.parameters.update(extension.parameters())
 
     def include_topic(self, topic: Topic[Any]) -> None:
         """Add the extensions that a topic needs."""
         content_types = {transform.content_type for transform in topic.codec.transforms}
-        if CLAIM_CHECK_TYPE in content_types and not self._has_claim_checks:
+        if CLAIM_CHECK_TYPE in content_types and self.claim_checks is None:
             from reliamq.claim_check.extension import ClaimCheckExtension
 
-            self._has_claim_checks = True
-            self.add(ClaimCheckExtension(self._app))
+            self.claim_checks = ClaimCheckExtension(self.context)
+            self.add(self.claim_checks)
 
     def include_saga(self, saga: Saga[Any], current_transaction: CurrentTransaction | None) -> None:
         """Register a saga. `current_transaction` is None if handlers get a SQLAlchemy session."""
         from reliamq.sagas.extension import SagaExtension
 
-        extension = self._sagas or SagaExtension(self._app, current_transaction)
+        extension = self.saga_extension or SagaExtension(self.context, current_transaction)
         extension.add(saga)
 
-        if self._sagas is None:  # only now, because a rejected saga needs no tables
-            self._sagas = extension
+        if self.saga_extension is None:  # only now, because a rejected saga needs no tables
+            self.saga_extension = extension
             self.add(extension)
 
     @property
     def sagas(self) -> Mapping[str, Saga[Any]]:
         """The application's sagas by name."""
-        return {} if self._sagas is None else self._sagas.by_name
+        return {} if self.saga_extension is None else self.saga_extension.by_name
 
     def create_databases(
         self, settings: Settings, tenants: Tenants | None, setup: TransactionSetup, cache: KeepAlive | None
@@ -140,14 +150,6 @@ class Features:
     def listeners(self) -> list[Listener]:
         """Return the listeners of those extensions that have one now."""
         return [listener for extension in self.extensions if (listener := extension.listener()) is not None]
-
-    @asynccontextmanager
-    async def declaring(self, broker: str) -> AsyncIterator[None]:
-        """Enter `Extension.declaring` of every extension."""
-        async with AsyncExitStack() as stack:
-            for extension in self.extensions:
-                await stack.enter_async_context(extension.declaring(broker))
-            yield
 
     def open_publisher(self, backend: Backend) -> AbstractAsyncContextManager[Publisher]:
         """Open the publisher of one broker, through the first extension that replaces it."""

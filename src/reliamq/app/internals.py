@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from reliamq.app.application import Reliamq
 from reliamq.app.environment import OnDemand
+from reliamq.app.startup import Role, Startup
 from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
@@ -37,7 +38,7 @@ class Internals:
     @property
     def context(self) -> AppContext:
         """The application as its features see it."""
-        return self._app._features._app
+        return self._app._features.context
 
     @property
     def extensions(self) -> Sequence[Extension]:
@@ -125,9 +126,13 @@ class Internals:
         """Add an extension. Raises ConfigurationError if the application is open."""
         self._app._add_extension(extension)
 
-    async def load_schedule_topics(self) -> None:
-        """Give the schedules the topics that they have while the application is open."""
-        await self._app._features.schedule_owners.load()
+    async def prepare_query(self) -> None:
+        """Run the startup steps for reading the application's topics without opening it."""
+        await self._app._prepare(Role.QUERY)
+
+    async def prepare_change(self) -> None:
+        """Run the startup steps for an operator's change. Raises ConfigurationError in another environment."""
+        await self._app._prepare(Role.CHANGE)
 
     def check_selection(self, groups: Collection[str], topics: Collection[str]) -> None:
         """Raise ConfigurationError if a group or a topic selects no handler, as `Reliamq.run_worker` would."""
@@ -159,10 +164,11 @@ class Internals:
 
     @asynccontextmanager
     async def open_relay_publisher(self) -> AsyncIterator[Publisher]:
-        """Open the publisher for the test harness's relay, which reports to the metrics and the listeners."""
+        """Open the publisher for the test harness's relay, in the open application."""
         app = self._app
         async with (
             app._open_publisher(app.backend) as publisher,
-            app._features.wrap_relay_publisher(publisher, waits=True) as wrapped,
+            cast("Startup", app._startup).state.restoring_groups(publisher) as restoring,
+            app._features.wrap_relay_publisher(restoring, waits=True) as wrapped,
         ):
             yield wrapped

@@ -1,4 +1,4 @@
-"""The part of an application that reads the settings and owns the connections.
+"""Opens and closes an application. Each entry point runs the steps in `reliamq.app.startup.steps`.
 
 `async with app` connects to the broker, declares the topics, audits the broker and opens the publisher. A broker
 without the required durability is rejected before it receives a message (S3). Leaving the block closes everything.
@@ -6,233 +6,26 @@ without the required durability is rejected before it receives a message (S3). L
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    aclosing,
-    asynccontextmanager,
-    contextmanager,
-    nullcontext,
-)
-from dataclasses import replace
-from datetime import timedelta
-from functools import cached_property, partial
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Self
 
-from reliamq.app.declarations import Declarations
-from reliamq.app.environment import Environment, OnDemand
-from reliamq.app.features import Features
-from reliamq.app.guards import Guards
-from reliamq.app.transactions import Sessions
-from reliamq.brokers import Brokers, Startup, TopicPublisher, brokers_of, specs_for, with_external_topics
-from reliamq.brokers.verification import required_durability, verify_durability
-from reliamq.extensions import AppContext
-from reliamq.handlers import Handler
-from reliamq.handlers.handler import HandlerFactory
-from reliamq.maintenance import MaintenanceRunner
-from reliamq.monitoring import metrics_listener, observe_publisher
-from reliamq.parts._acceptance import apply_acceptance, log_finding
-from reliamq.runtime.sharing import KeepAlive
-from reliamq.runtime.threads import executor_of_test
-from reliamq.settings import Settings
-from reliamq.settings.audit import audit_variables
-from reliamq.settings.brokers import DEFAULT_BROKER
-from reliamq.settings.model import with_derived_values
-from reliamq.spi import (
-    Backend,
-    ConfigurationError,
-    Confirmation,
-    DistributedLock,
-    Durability,
-    EffectGuard,
-    Finding,
-    IdempotencyStore,
-    Message,
-    Publisher,
-    TopicSpec,
-)
-from reliamq.spi.arguments import check_time
-from reliamq.stores import Databases
-from reliamq.stores.leases import open_locks
-from reliamq.stores.setup import TransactionSetup
-from reliamq.telemetry import otel
-from reliamq.telemetry.logs import enable_loggers
-from reliamq.tenancy import Tenants
-from reliamq.topics import DEFAULT_DEADLINE, Topic
-from reliamq.topics.binding import TopicBinding
+from reliamq.app.base import ApplicationBase
+from reliamq.app.startup import Role, Startup, run_steps
+from reliamq.brokers import brokers_of
+from reliamq.monitoring import HealthMonitor
+from reliamq.parts._acceptance import apply_acceptance
+from reliamq.spi import Finding
 
-if TYPE_CHECKING:
-    from reliamq.database.sessions.factory import SessionFactory
-
-__all__ = ["Lifecycle", "broker_optional", "databases_of", "sessions_of"]
-
-logger = logging.getLogger("reliamq")
+__all__ = ["Lifecycle"]
 
 
-class Lifecycle(Declarations):
-    """Opens and closes a `reliamq.Reliamq`, and publishes while it is open. See that class for the arguments."""
+class Lifecycle(ApplicationBase):
+    """Opens and closes a `reliamq.Reliamq`."""
 
-    _custom_guard_has_inbox = False
-    """Whether the guard that `transactions=` opens is known to write to `reliamq_processed`, as Django's does."""
-
-    def __init__(
-        self,
-        environment: Environment,
-        *,
-        lease_store: IdempotencyStore | None,
-        transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None,
-        lifespan: Callable[[], AbstractAsyncContextManager[object]],
-        tenants: Tenants | None,
-    ) -> None:
-        super().__init__(HandlerFactory(has_session=transactions is None))
-        self.tenants = tenants
-        self._environment = environment
-        self._lease_store = lease_store
-        self._transactions = transactions
-        self._lifespan = lifespan
-        self._has_inbox = transactions is None or self._custom_guard_has_inbox
-        self._maintenance = MaintenanceRunner(partial(databases_of, self))
-        self._features = Features(self._create_context(), self._registry.schedules, tenants)
-        self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
-        self._session_factories: dict[bool, SessionFactory] = {}  # by whether they are async
-        self._is_broker_optional = False
-        self._is_relay_only = False
-        self._may_stand_by = False
-        self._on_demand: OnDemand | None = None
-
-        # Set while the application is open
-        self._stack: AsyncExitStack | None = None
-        self._brokers: Brokers | None = None
-        self._publisher: TopicPublisher | None = None
-        self._startup: Startup | None = None
-        self._locks: DistributedLock | None = None
-        self._sessions: Sessions | None = None
-
-    def _create_context(self) -> AppContext:
-        return AppContext(
-            topics=self._registry.topics,
-            get_handlers=self._registry.all_handlers,
-            handler_factory=self._handler_factory,
-            add_handler=self._add_handler,
-            replace_topic=self._replace_topic,
-            has_inbox=self._has_inbox,
-            has_own_leases=self._lease_store is not None,
-            get_settings=lambda: self.settings,
-            get_backend=lambda: self.backend,
-            get_specs=self.specs,
-            create_databases=partial(databases_of, self),
-            borrow_databases=self._borrow_databases,
-            maintenance=self._maintenance,
-            opened=lambda: nullcontext() if self.is_open else self,
-            publish=self._publish_stored,
-        )
-
-    def _replace_topic(self, old: str, topic: Topic[Any]) -> None:
-        self.include(topic)
-        self._registry.replace_topic(old, topic)
-
-    def _borrow_databases(self) -> AbstractAsyncContextManager[Databases]:
-        sessions = self._sessions
-        if sessions is not None and sessions.loop is asyncio.get_running_loop():
-            return nullcontext(sessions.databases)
-        return databases_of(self)
-
-    # --- environment -----------------------------------------------------------------------------------------------
-
-    @cached_property  # not a property, because programs assign and patch it
-    def settings(self) -> Settings:
-        """The settings. Unless they were passed in, they are read on first use, which is normally at startup.
-
-        Raises:
-            ConfigurationError: A setting is invalid.
-        """
-        self._register_connector(self._environment.settings)
-        return with_derived_values(self._environment.settings, self._registry.retry_period)
-
-    def _register_connector(self, settings: Settings) -> None:
-        if self._session_factories and (url := settings.database) is not None:
-            from reliamq.database.connecting.connectors import connect_like
-
-            setup = TransactionSetup(factories=self._session_factories, database=url)
-            connect_like(url, partial(setup.engine_for, url, is_async=True))
-
-    def _add_handler(self, handler: Handler) -> None:
-        super()._add_handler(handler)
-        if self._has_read_settings:
-            self._derive_settings()
-
-    @property
-    def _has_read_settings(self) -> bool:
-        return "settings" in vars(self)
-
-    def _derive_settings(self) -> None:
-        """Update the derived settings. The inbox window depends on the retries of the handlers (I5)."""
-        if (derived := with_derived_values(self.settings, self._registry.retry_period)) is not self.settings:
-            self.settings = derived
-
-    @property
-    def backend(self) -> Backend:
-        """The backend of the configured broker. It is created on first use, without connecting.
-
-        Raises:
-            ConfigurationError: No broker is configured. See also `reliamq.backends.open_backend`.
-        """
-        return self._environment.backend_for(self.settings, self._registry.topics, self.specs)
-
-    @contextmanager
-    def running_in(self, surroundings: Environment) -> Iterator[None]:
-        """Use other settings, another broker and another clock in the block, as `reliamq.testing.run` does.
-
-        Raises:
-            ConfigurationError: The application is open.
-        """
-        self._require_closed()
-        previous = self._environment
-        assigned_settings = vars(self).get("settings")
-
-        try:
-            self._use_environment(surroundings)
-            yield
-        finally:
-            self._use_environment(previous)
-            if assigned_settings is not None:
-                self.settings = assigned_settings
-
-    def _use_environment(self, environment: Environment) -> None:
-        self._environment = environment
-        vars(self).pop("settings", None)
-        for topic in self.topics.values():
-            self._bind(topic)
-
-    def _bind(self, topic: Topic[Any]) -> None:
-        binding = TopicBinding(
-            lambda: self.settings,
-            self._environment.clock,
-            namespaces=self._features.create_namespaces(self.tenants),
-            get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
-            is_relay_only=lambda: self._is_relay_only,
-        )
-        topic.bind(self._publish, binding)
-
-    # --- opening and closing ---------------------------------------------------------------------------------------
-
-    @property
-    def is_open(self) -> bool:
-        """True inside `async with app`, where the application can publish."""
-        return self._publisher is not None or self._defers_to_harness
-
-    @property
-    def _defers_to_harness(self) -> bool:
-        """Whether the synchronous test harness runs this application, and the caller is not part of that harness."""
-        return self._on_demand is not None and executor_of_test.get() is None
-
-    def _open_on_demand(self) -> None:
-        if self._on_demand is not None and self._defers_to_harness:
-            self._on_demand.open()
+    _health: HealthMonitor
+    _startup: Startup | None = None  # set while the application is open
 
     async def __aenter__(self) -> Self:
         """Connect, declare the topics, audit the broker, create missing tables and open the publisher.
@@ -251,85 +44,18 @@ class Lifecycle(Declarations):
             return self
 
         self._require_closed()
-        self._derive_settings()  # the program may have assigned others
-        self._create_guards(self._registry.all_handlers(), databases_of(self)).check()
-        for extension in self._features.extensions:
-            extension.check_settings(self.settings)
-
         self._stack = AsyncExitStack()  # prevents a concurrent open
+        startup = Startup(self, self._health, Role.APPLICATION)
         try:
-            self._stack = await self._open()
+            async with startup.stack:
+                await run_steps(startup)
+                self._publisher = startup.publisher
+                self._startup = startup
+                self._stack = startup.stack.pop_all()
         except BaseException:
             self._mark_closed()
             raise
         return self
-
-    async def _open(self) -> AsyncExitStack:
-        """Open everything that the application needs, and return the stack that closes it."""
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._lifespan())
-
-            # After the lifespan, which may configure logging and the OpenTelemetry SDK
-            enable_loggers()
-            otel.find_metrics()
-            for finding in audit_variables(self.settings):
-                log_finding(logger, logging.WARNING, finding, self.settings.accepted_findings)
-
-            # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
-            for topic in list(self._registry.topics.values()):
-                await stack.enter_async_context(topic.codec.opened())
-            if not self._is_relay_only:
-                await self._load_schema_ids()
-
-            self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
-            if self.settings.database is not None:
-                from reliamq.outbox.wakeup import close_senders  # it loads SQLAlchemy
-
-                stack.callback(close_senders, self.settings.database)
-
-            is_urgent = self._is_broker_optional or bool(self.settings.brokers)
-            await self._features.schedule_owners.choose_topics(is_urgent=is_urgent)
-            specs = self.specs()
-            self._brokers = self._brokers_for_publishing()
-
-            async def audit() -> None:
-                accepted = self.settings.accepted_findings
-                await verify_durability(self.backend, specs, self.required_durability, accepted=accepted)
-
-            optional = self._is_broker_optional
-            startup = Startup(stack, self.backend, self._brokers, self.settings, audit, optional=optional)
-            startup.surround_audits(self._features.declaring)
-            with otel.quiet():
-                async with self._maintenance.databases() as databases:  # the features' startup shares its engines
-                    await startup.audit_required_broker()
-                    await databases.prepare(self.create_tables)
-
-                    self._locks = await startup.open_locks(self._open_locks)
-                    publisher = await startup.open_publisher(self._open_publisher)
-                    self._startup = startup
-                    for extension in self._features.extensions:
-                        publisher = await stack.enter_async_context(extension.wrap_publisher(publisher))
-                    self._publisher = publisher
-
-                    for extension in self._features.extensions:
-                        await extension.opened(self._brokers, databases)
-
-            return stack.pop_all()
-
-    @asynccontextmanager
-    async def _open_locks(self) -> AsyncIterator[DistributedLock | None]:
-        async with open_locks(self.settings) as locks:
-            await self._features.environment.guard.check_leases()
-            yield locks
-
-    def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
-        return Guards(self.settings, handlers, databases, self._lease_store, self._transactions, self._has_inbox)
-
-    async def _load_schema_ids(self) -> None:
-        """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
-        consumed = {name for name, _ in self._registry.handlers}
-        for topic in list(self._registry.topics.values()):
-            await topic.reader.format.load_ids(self.settings, required=topic.name not in consumed)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -350,137 +76,41 @@ class Lifecycle(Declarations):
         finally:
             self._mark_closed()
 
-    def _require_closed(self) -> None:
-        if self._stack is not None:
-            raise ConfigurationError("the application is open already")
-
     def _mark_closed(self) -> None:
         self._stack = None
-        self._brokers = None
-        self._publisher = None
         self._startup = None
+        self._publisher = None
         self._locks = None
         self._sessions = None
 
-    # --- topics and tables -----------------------------------------------------------------------------------------
+    def _opened(self) -> AbstractAsyncContextManager[object]:
+        return nullcontext() if self.is_open else self
 
     @property
-    def required_durability(self) -> Durability:
-        """The setting `durability`, or else the broker's default, which is usually replicated or its best (S3)."""
-        return required_durability(self.backend, self.settings)
+    def _outer_startup(self) -> Startup | None:
+        """The startup whose checks a worker or a relay need not repeat, if there is one."""
+        return None if self._features.environment.has_refused else self._startup
 
-    def specs(self) -> Sequence[TopicSpec]:
-        """Return what the broker must have for each topic: its groups, its durability and its limits."""
-        self._environment.check_brokers(self.settings, self.topics)  # topics may have been added after the backend
-        backend = self.backend
-        brokers = brokers_of(backend)
-
-        specs: list[TopicSpec] = []
-        for name, topic in self.topics.items():
-            durability = required_durability(brokers.backend_for(name), self.settings)
-            spec = topic.spec(durability=durability, groups=self._registry.groups_of(name))
-            specs += specs_for(backend, topic, spec)
-        return specs
+    async def _prepare(self, role: Role) -> None:
+        """Run the steps of an entry point that leaves nothing open."""
+        await run_steps(Startup(self, self._health, role))
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
+        startup = self._startup or Startup(self, self._health, Role.DECLARATION)
         if not self.is_open:
-            await self._features.schedule_owners.choose_topics(is_urgent=False)
+            await run_steps(startup)
 
         specs = self.specs()
         async with AsyncExitStack() as stack:
-            for name in brokers_of(self.backend).split(specs):
-                await stack.enter_async_context(self._features.declaring(name or DEFAULT_BROKER))
+            for name, (backend, _) in brokers_of(self.backend).split(specs).items():
+                await stack.enter_async_context(startup.declaring(name, backend))
 
             async with self.backend.storage() as storage:
                 return apply_acceptance(await storage.declare(specs), self.settings.accepted_findings)
 
     async def audit(self) -> Sequence[Finding]:
         """Report the broker's live settings that are unsafe, without changing anything (S2)."""
-        await self._features.schedule_owners.load()
+        await self._prepare(Role.QUERY)
         async with self.backend.storage() as storage:
             return apply_acceptance(await storage.audit(self.specs()), self.settings.accepted_findings)
-
-    async def create_tables(self, *, tenant: str | None = None) -> None:
-        """Create missing tables for the outbox, the inbox, leases and locks. Existing tables are not changed.
-
-        Args:
-            tenant: Create only this tenant's tables. By default, those of all tenants are created.
-
-        Raises:
-            ConfigurationError: An existing table lacks a column or an index, or no database is configured.
-            StoreUnavailable: Some tenants failed. The message names them.
-        """
-        async with databases_of(self) as databases:
-            await databases.create_tables(tenant)
-
-    # --- publishing ------------------------------------------------------------------------------------------------
-
-    async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
-        """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
-        topic = self._registry.topics.get(message.topic)
-        if topic is not None:
-            topic.codec.check_wrapped(message)
-
-        return await self._publish_stored(message, deadline=deadline)
-
-    async def _publish_stored(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
-        """Publish a message as it is. A dead letter or a sent row may be from before its topic was encrypted."""
-        # The trace goes into a copy, because the caller may publish the message again
-        return await self._publish(message if otel.spans is None else replace(message), deadline=deadline)
-
-    def _publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        # Not async, because topics call this for every message, and an extra coroutine has a measurable cost
-        if deadline is not DEFAULT_DEADLINE:
-            check_time(f"topic '{message.topic}': deadline", deadline)
-        if self._on_demand is not None:
-            self._open_on_demand()
-        if self._publisher is None:
-            raise ConfigurationError("the application is not open; publish inside 'async with app:'")
-        if (spans := otel.spans) is None:
-            return self._publisher.publish(message, deadline=deadline)
-
-        topic = self._registry.topics.get(message.topic)
-        brokers = self._brokers or brokers_of(self.backend)
-        system = brokers.backend_for(message.topic).name
-
-        max_bytes = 0 if topic is None else topic.max_message_bytes + topic.codec.exempt_bytes(message)
-        span = spans.begin("send", message, system, max_bytes)
-        sending = self._publisher.publish(message, deadline=deadline)
-        return sending if span is None else spans.end_after(span, sending)
-
-    def _brokers_for_publishing(self) -> Brokers:
-        return brokers_of(with_external_topics(self.backend, self.topics.values()))
-
-    @asynccontextmanager
-    async def _open_publisher(self, backend: Backend) -> AsyncIterator[Publisher]:
-        """Open the publisher of one broker, which reports to the metrics and the listeners."""
-        async with self._features.open_publisher(backend) as publisher:
-            yield observe_publisher(publisher, backend.name, [metrics_listener(), *self._features.listeners()])
-
-
-def databases_of(app: Lifecycle, cache: KeepAlive | None = None) -> Databases:
-    """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
-    tenants = None if app.tenants is None else app._environment.tenants or app.tenants
-    database = app.settings.database if app._environment.uses_application_engines else None
-    setup = TransactionSetup(app._connect_hooks, app._session_factories, database)
-    databases = app._features.create_databases(app.settings, tenants, setup, cache)
-    return app._environment.adapt_databases(databases)
-
-
-def sessions_of(app: Lifecycle) -> Sessions:
-    """Return the sessions of an application. Raises ConfigurationError if it is closed."""
-    app._open_on_demand()
-    if app._sessions is None:
-        raise ConfigurationError("the application is not open; begin transactions inside 'async with app:'")
-    return app._sessions
-
-
-@contextmanager
-def broker_optional(app: Lifecycle) -> Iterator[None]:
-    """Let `async with app` succeed in the block while the broker is down, if the application has an outbox."""
-    app._is_broker_optional = databases_of(app).has_outbox
-    try:
-        yield
-    finally:
-        app._is_broker_optional = False

@@ -8,91 +8,121 @@ from functools import partial
 
 import anyio
 
-from reliamq.app.features import Features
+from reliamq.app.base import ApplicationBase, databases_of
 from reliamq.app.registry import Registry
-from reliamq.brokers import Brokers, OpenPublisher
+from reliamq.brokers import Brokers, brokers_of, with_external_topics
 from reliamq.brokers.composite import members_of
-from reliamq.durability.reporting import LossReporters
-from reliamq.maintenance import MaintenanceRunner
+from reliamq.deployment.state.startup import StateStartup
 from reliamq.monitoring import HealthMonitor, Listener, observe_publisher
 from reliamq.settings import Settings, masked
 from reliamq.spi import Backend, Publisher
-from reliamq.stores import Databases, OutboxOpener, require_database
+from reliamq.stores import OutboxOpener, require_database
 from reliamq.telemetry import otel
 from reliamq.telemetry.publishing import traced
 from reliamq.telemetry.redaction import Redactor
 
-__all__ = ["run_relays"]
+__all__ = ["RelayRunner"]
 
 Publishing = AbstractAsyncContextManager[Publisher]
 
 
-async def run_relays(
-    databases: Databases,
-    open_outbox: OutboxOpener,
-    *,
-    registry: Registry,
-    features: Features,
-    maintenance: MaintenanceRunner,
-    brokers: Brokers,
-    connect: OpenPublisher,
-    health: HealthMonitor,
-    reporters: LossReporters,
-    may_stand_by: bool,
-    stop: anyio.Event,
-) -> None:
-    """Relay messages until `stop` is set. See `reliamq.Reliamq.run_relay`."""
-    from reliamq.durability.relay import RelayCheckpoints
-    from reliamq.outbox.rejections import error_privacy  # it loads SQLAlchemy
-    from reliamq.outbox.standby import run_when_elected
-    from reliamq.outbox.wakeup import is_turned_off
+class RelayRunner:
+    """Relays messages until `stop` is set, after `reliamq.app.startup.steps` has opened its parts.
 
-    settings = databases.settings
-    own_topics = [name for name, topic in registry.topics.items() if topic.foreign is None]
-    checkpoints = RelayCheckpoints(brokers, databases, own_topics, reporters)
-    relays = databases.relays(open_outbox)
+    Args:
+        app: The application.
+        backend: Its audited backend.
+        state: Its deployment state.
+        monitor: Its health.
+        stack: Closes what the steps open.
+        stop: Ends the relay.
+    """
+
+    def __init__(
+        self,
+        app: ApplicationBase,
+        backend: Backend,
+        state: StateStartup,
+        monitor: HealthMonitor,
+        stack: AsyncExitStack,
+        stop: anyio.Event,
+    ) -> None:
+        from reliamq.durability.relay import RelayCheckpoints  # it loads SQLAlchemy
+
+        self.databases = databases_of(app)
+        self._app = app
+        self._settings = self.databases.settings
+        self._brokers = brokers_of(with_external_topics(backend, app.topics.values()))
+        self._state = state
+        self._monitor = monitor
+        self._stack = stack
+        self._stop = stop
+
+        own_topics = [name for name, topic in app._registry.topics.items() if topic.foreign is None]
+        self._checkpoints = RelayCheckpoints(self._brokers, self.databases, own_topics, app._loss_reporters)
+
+    async def open(self, open_outbox: OutboxOpener | None) -> None:
+        """Open the databases, and keep the relay's statements out of traces from then on."""
+        from reliamq.outbox.rejections import error_privacy
+
+        await self._stack.enter_async_context(self.databases)
+        await self.databases.verify_application_engines()
+
+        registry = self._app._registry
+        sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}
+        self._stack.enter_context(error_privacy(Redactor(registry.redactors), sensitive_topics))
+        self._stack.enter_context(otel.quiet())
+
+        self._relays = self.databases.relays(open_outbox)
+        await self.databases.share_main_engine()
+        await self._stack.enter_async_context(self._monitor.running([self._relays.health], self._stop))
+
+    async def start_features(self) -> None:
+        for extension in self._app._features.extensions:
+            await self._stack.enter_async_context(extension.relaying(self.databases))
+
+    async def run(self, *, may_stand_by: bool) -> None:
+        """Relay messages. With `may_stand_by`, do so only while too few relays of other processes are active."""
+        from reliamq.outbox.standby import run_when_elected
+        from reliamq.outbox.wakeup import is_turned_off
+
+        # With tenants, one process may list or reach a tenant that another does not
+        settings = self._settings
+        url = settings.database or ""
+        has_notifications = url.startswith("postgres") and not is_turned_off(settings.relay)
+        if not may_stand_by or not has_notifications or self.databases.has_tenants:
+            await self._relay(self._open_publisher(), self._stop, must_listen=False)
+            return
+
+        # Before the election, so that a relay without a broker takes no slot, and a takeover need not connect
+        async with self._open_publisher() as publisher:
+            relay = partial(self._relay, nullcontext(publisher))
+            deployment = _describe_deployment(settings, self._app._registry, self._brokers)
+            await run_when_elected(relay, url, settings.tables, deployment, self._relays.health, self._stop)
+
+    async def _relay(self, publishing: Publishing, until: anyio.Event, must_listen: bool) -> None:
+        maintenance = self._app._maintenance
+        jobs = [job for extension in self._app._features.extensions for job in extension.relay_jobs(self.databases)]
+        listening = _with_listener(publishing, self._settings, must_listen or self._settings.relay.listen)
+
+        async with maintenance.connected(self._brokers), maintenance.running(jobs), self._checkpoints.running():
+            await self._relays.run(listening, until)
 
     @asynccontextmanager
-    async def connect_and_trace(backend: Backend) -> AsyncIterator[Publisher]:
-        async with connect(backend) as publisher:
-            listener = Listener(published=lambda batch: checkpoints.record(batch.messages))
-            observed = observe_publisher(publisher, backend.name, [listener])
-            yield traced(observed, backend.name, continues=settings.traces == "continue")
-
-    @asynccontextmanager
-    async def open_publisher() -> AsyncIterator[Publisher]:
+    async def _open_publisher(self) -> AsyncIterator[Publisher]:
         async with (
-            brokers.open_relay_publisher(connect_and_trace, stop) as publisher,
-            features.wrap_relay_publisher(publisher, waits=False) as wrapped,
+            self._brokers.open_relay_publisher(self._connect_and_trace, self._stop) as publisher,
+            self._state.restoring_groups(publisher) as restoring,
+            self._app._features.wrap_relay_publisher(restoring, waits=False) as wrapped,
         ):
             yield wrapped
 
-    async def relay(publishing: Publishing, until: anyio.Event, must_listen: bool) -> None:
-        jobs = [job for extension in features.extensions for job in extension.relay_jobs(databases)]
-        async with maintenance.connected(brokers), maintenance.running(jobs), checkpoints.running():
-            await relays.run(_with_listener(publishing, settings, must_listen or settings.relay.listen), until)
-
-    sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}
-    privacy = error_privacy(Redactor(registry.redactors), sensitive_topics)
-
-    with privacy, otel.quiet():  # `quiet` keeps the relay's statements out of traces
-        await databases.share_main_engine()
-        async with AsyncExitStack() as stack:
-            for extension in features.extensions:
-                await stack.enter_async_context(extension.relaying(databases))
-            await stack.enter_async_context(health.running([relays.health], stop))
-
-            # With tenants, one process may list or reach a tenant that another does not
-            url = settings.database or ""
-            has_notifications = url.startswith("postgres") and not is_turned_off(settings.relay)
-            if not may_stand_by or not has_notifications or databases.has_tenants:
-                await relay(open_publisher(), stop, must_listen=False)
-                return
-
-            # Before the election, so that a relay without a broker takes no slot, and a takeover need not connect
-            connected = nullcontext(await stack.enter_async_context(open_publisher()))
-            deployment = _describe_deployment(settings, registry, brokers)
-            await run_when_elected(partial(relay, connected), url, settings.tables, deployment, relays.health, stop)
+    @asynccontextmanager
+    async def _connect_and_trace(self, backend: Backend) -> AsyncIterator[Publisher]:
+        async with self._app._open_publisher(backend) as publisher:
+            listener = Listener(published=lambda batch: self._checkpoints.record(batch.messages))
+            observed = observe_publisher(publisher, backend.name, [listener])
+            yield traced(observed, backend.name, continues=self._settings.traces == "continue")
 
 
 @asynccontextmanager

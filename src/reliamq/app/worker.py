@@ -4,35 +4,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
 import anyio
 
+from reliamq.app.base import ApplicationBase, databases_of
 from reliamq.app.deferred_writes import DeferredWrites
-from reliamq.app.environment import Environment
-from reliamq.app.features import Features
-from reliamq.app.guards import Guards
 from reliamq.app.limiters import Limiters
 from reliamq.app.registry import Registry
+from reliamq.app.session_setup import with_contexts
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, Source
 from reliamq.consuming import Consumer, Pipeline
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
-from reliamq.consuming.pause_state import PauseState
-from reliamq.consuming.peers import Peers
 from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.restarts import RestartingConsumers
 from reliamq.durability.recent_losses import RecentLosses
-from reliamq.durability.reporting import LossReporters
 from reliamq.durability.worker import monitoring_checkpoints
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
-from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import (
     DatabaseMonitor,
     HealthMonitor,
@@ -40,9 +35,7 @@ from reliamq.monitoring import (
     observe_dead_letters,
     observe_subscription,
 )
-from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
-from reliamq.stores import Databases
 from reliamq.stores.pauses import polling_pauses
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
@@ -82,114 +75,141 @@ class _Feed:
 
 
 class Worker:
-    """Handles messages until `stop` is set. See `reliamq.Reliamq.run_worker`."""
+    """Handles messages until `stop` is set, after `reliamq.app.startup.steps` has opened its parts.
+
+    Args:
+        app: The application.
+        selection: The handlers to run.
+        backend: The application's audited backend.
+        monitor: Its health.
+        stack: Closes what the steps open.
+        stop: Ends the worker.
+
+    Attributes:
+        databases: The worker's databases.
+        context: The worker as the features see it.
+    """
+
+    # Each is set by a step
+    _providers: Mapping[type, object]
+    _open_guards: Mapping[str, EffectGuard]
+    _rate_limits: RateLimitStore | None
 
     def __init__(
         self,
-        *,
-        settings: Settings,
-        environment: Environment,
+        app: ApplicationBase,
+        selection: Registry,
         backend: Backend,
-        databases: Databases,
-        registry: Registry,
-        guards: Guards,
-        features: Features,
-        maintenance: MaintenanceRunner,
-        reporters: LossReporters,
+        monitor: HealthMonitor,
+        stack: AsyncExitStack,
         stop: anyio.Event,
     ) -> None:
-        self._settings = settings
-        self._environment = environment
-        self._backend = with_external_topics(backend, registry.topics.values())
+        self._settings = app.settings
+        self._environment = app._environment
+        self._registry = app._environment.registry_for_worker(selection)
+        self._registry.handlers = with_contexts(self._registry.handlers, app._session_factories)
+        self._backend = with_external_topics(backend, self._registry.topics.values())
         self._brokers = brokers_of(self._backend)
-        self._databases = databases
-        self._registry = registry
-        self._guards = guards
-        self._limiters = Limiters(guards)
-        self._extensions = features.extensions
-        self._maintenance = maintenance
-        self._reporters = reporters
+        self._extensions = app._features.extensions
+        self._maintenance = app._maintenance
+        self._reporters = app._loss_reporters
+        self._monitor = monitor
+        self._stack = stack
         self._stop = stop
-        self._consumers = RestartingConsumers(stop)
 
-        self._losses = RecentLosses(databases, reporters)
-        self._listeners = features.listeners()
+        self.databases = databases_of(app)
+        self._guards = app._create_guards(self._registry.all_handlers(), self.databases)
+        self._limiters = Limiters(self._guards)
+        self._consumers = RestartingConsumers(stop)
+        self._listeners = app._features.listeners()
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
-        self._admit = features.environment.admit
-        self._peers: dict[GroupKey, Peers] = {}
-        self._pause_states = {group: PauseState() for _, group in registry.handlers}
+        self._dead_letters: dict[int, DeadLetters] = {}  # by the `id` of their source
 
-    async def run(self, health: HealthMonitor, *, is_open: bool) -> None:
-        """Open everything that the handlers need, run the consumers, and close the databases."""
-        handlers = self._registry.handlers
-        feeds = [feed for key in handlers for feed in self._feeds_of(key)]
-        components = [feed.health for feed in feeds]
-        check_open_file_limit(self._backend, [topic for topic, _ in {(feed.topic, feed.group) for feed in feeds}])
+        feeds = {key: self._feeds_of(key) for key in self._registry.handlers}
+        self._feeds = [feed for key in feeds for feed in feeds[key]]
+        check_open_file_limit(self._backend, [topic for topic, _ in {(feed.topic, feed.group) for feed in self._feeds}])
 
-        async with AsyncExitStack() as stack:
-            health.register(components)
-            if not await self._admit(self._stop, is_open=is_open):
-                return
+        self.context: WorkerContext = WorkerContext(
+            settings=self._settings,
+            clock=self._environment.clock,
+            databases=self.databases,
+            groups=self._registry.handlers.keys(),
+            add_listener=self._listeners.append,
+            losses=RecentLosses(self.databases, self._reporters),
+            resubscribe=self._consumers.restart,
+            health_of=lambda key: [feed.health for feed in feeds.get(key, ())],
+            peers={},
+        )
 
-            providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
-            await stack.enter_async_context(health.running(components, self._stop))
+    # --- startup steps ---------------------------------------------------------------------------------------------
 
-            await self._open_topics(stack)
-            await stack.enter_async_context(self._databases)
-            await self._databases.start_refreshing()
-            with otel.quiet():
-                await self._databases.share_main_engine()
-            await stack.enter_async_context(self._maintenance.connected(self._brokers))
+    async def open_providers(self) -> None:
+        """Open the provided values, which may block for a while. From then on, a blocked event loop fails liveness."""
+        self._providers = await self._stack.enter_async_context(self._registry.open_providers())
+        await self._stack.enter_async_context(self._monitor.running([feed.health for feed in self._feeds], self._stop))
 
-            # Before the guards, whose task group would wrap a ConfigurationError in an exception group
-            with otel.quiet():
-                await self._start_polling_pauses(stack)
-                await self._start_notifying(stack)
-                await self._start_extensions(stack, feeds)
-
-            # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
-            opening_guards = open_when_available(
-                self._backend, partial(self._guards.open, self._maintenance), stop=self._stop
-            )
-            guards = await stack.enter_async_context(opening_guards)
-            stack.push_async_callback(self._limiters.aclose)
-            stack.enter_context(otel.quiet())
-
-            rate_limits = await stack.enter_async_context(
-                open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
-            )
-            dead_letters = {
-                identity: await stack.enter_async_context(self._open_dead_letters(source))
-                for identity, source in {id(feed.source): feed.source for feed in feeds}.items()
-            }
-
-            with_inbox = {(feed.topic, feed.group) for feed in feeds if self._guards.use_a_database(handlers[feed.key])}
-            monitoring = monitoring_checkpoints(
-                self._settings,
-                self._brokers,
-                self._databases,
-                [(feed.member, (feed.topic, feed.group), feed.health) for feed in feeds],
-                groups_with_inbox=with_inbox,
-                transactions=guards.get("transaction"),
-                reporters=self._reporters,
-                losses=self._losses,
-            )
-            await stack.enter_async_context(monitoring)
-
-            self._log_subscriptions()
-            await self._consumers.run(
-                (feed.topic, partial(self._create_consumer, feed, guards, providers, rate_limits, dead_letters))
-                for feed in feeds
-            )
-
-    async def _open_topics(self, stack: AsyncExitStack) -> None:
+    async def open_topics(self) -> None:
         """Start the codecs of the consumed topics, and open their resources unless the application already has."""
         for name in dict.fromkeys(name for name, _ in self._registry.handlers):
             topic = self._registry.topics[name]
             await topic.codec.start_consuming(self._settings.start_deadline.total_seconds(), self._stop)
-            await stack.enter_async_context(topic.codec.opened())
+            await self._stack.enter_async_context(topic.codec.opened())
+
+    async def open_databases(self) -> None:
+        await self._stack.enter_async_context(self.databases)
+        await self.databases.start_refreshing()
+        await self.databases.share_main_engine()
+        await self._stack.enter_async_context(self._maintenance.connected(self._brokers))
+
+        await self._start_polling_pauses()
+        await self._start_notifying()
+
+    async def start_features(self) -> None:
+        for extension in self._extensions:
+            await self._stack.enter_async_context(extension.running(self.context))
+
+    def start_jobs(self) -> AbstractAsyncContextManager[None]:
+        jobs = [job for extension in self._extensions for job in extension.worker_jobs(self.context)]
+        return self._maintenance.running(jobs)
+
+    async def open_guards(self) -> None:
+        """Open the inbox, the leases and the rate limits, and keep the worker's statements out of later traces."""
+        opening = open_when_available(self._backend, partial(self._guards.open, self._maintenance), stop=self._stop)
+        self._open_guards = await self._stack.enter_async_context(opening)
+        self._stack.push_async_callback(self._limiters.aclose)
+        self._stack.enter_context(otel.quiet())
+
+        rate_limits = open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
+        self._rate_limits = await self._stack.enter_async_context(rate_limits)
+
+    async def open_dead_letters(self) -> None:
+        for identity, source in {id(feed.source): feed.source for feed in self._feeds}.items():
+            opening = open_when_available(self._backend, source.dead_letters, stop=self._stop)
+            dead_letters = await self._stack.enter_async_context(opening)
+            self._dead_letters[identity] = observe_dead_letters(dead_letters, self._listeners)
+
+    def monitoring_checkpoints(self) -> AbstractAsyncContextManager[None]:
+        handlers = self._registry.handlers
+        with_inbox = [feed for feed in self._feeds if self._guards.use_a_database(handlers[feed.key])]
+        return monitoring_checkpoints(
+            self._settings,
+            self._brokers,
+            self.databases,
+            [(feed.member, (feed.topic, feed.group), feed.health) for feed in self._feeds],
+            groups_with_inbox={(feed.topic, feed.group) for feed in with_inbox},
+            transactions=self._open_guards.get("transaction"),
+            reporters=self._reporters,
+            losses=self.context.losses,
+        )
+
+    # --- consuming -------------------------------------------------------------------------------------------------
+
+    async def consume(self) -> None:
+        """Run the consumers until `stop` is set."""
+        self._log_subscriptions()
+        await self._consumers.run((feed.topic, partial(self._create_consumer, feed)) for feed in self._feeds)
 
     def _feeds_of(self, key: GroupKey) -> Sequence[_Feed]:
         topic, group = key
@@ -208,55 +228,33 @@ class Worker:
         names = [topic, return_topic(topic)] if is_external(self._backend, self._registry.topics[topic]) else [topic]
         return [create(name, self._backend, backend) for name in names]
 
-    async def _start_polling_pauses(self, stack: AsyncExitStack) -> None:
+    async def _start_polling_pauses(self) -> None:
         """Poll the database for paused groups (C16). The same poll shows whether the database is reachable."""
         url = self._settings.database
         if url is None or not self._environment.polls_pauses:
             return
 
         monitor = self._database_monitor
-        await stack.enter_async_context(polling_pauses(self._databases, self._pause_states, monitor.record_response))
+        groups = {feed.group for feed in self._feeds}
+        waits = {group: [feed.health.waits for feed in self._feeds if feed.group == group] for group in sorted(groups)}
+        await self._stack.enter_async_context(polling_pauses(self.databases, waits, monitor.record_response))
         if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
-            await stack.enter_async_context(monitor.running(url))
+            await self._stack.enter_async_context(monitor.running(url))
 
-    async def _start_notifying(self, stack: AsyncExitStack) -> None:
+    async def _start_notifying(self) -> None:
         """Announce the messages that handlers add on the shared connection, which the poll for pauses keeps open."""
         settings = self._settings
         url = settings.database or ""
-        if not url.startswith("postgres") or self._databases.has_tenants or not self._environment.polls_pauses:
+        if not url.startswith("postgres") or self.databases.has_tenants or not self._environment.polls_pauses:
             return
 
         from reliamq.outbox.wakeup import is_turned_off  # it loads SQLAlchemy
         from reliamq.outbox.wakeup.forwarder import Forwarder
 
         if not is_turned_off(settings.relay):
-            engine = await self._databases.loop_engine("the outbox")
+            engine = await self.databases.loop_engine("the outbox")
             forwarder = Forwarder(engine, url, settings.tables, is_required=settings.relay.listen, waits_for_jobs=False)
-            await stack.enter_async_context(forwarder.running())
-
-    async def _start_extensions(self, stack: AsyncExitStack, feeds: Sequence[_Feed]) -> None:
-        context = WorkerContext(
-            self._settings,
-            self._environment.clock,
-            self._databases,
-            self._registry.handlers.keys(),
-            self._listeners.append,
-            self._losses,
-            self._consumers.restart,
-            lambda key: [feed.health for feed in feeds if feed.key == key],
-            lambda group: self._pause_states[group].paused_by,
-            self._peers,
-        )
-        for extension in self._extensions:
-            await stack.enter_async_context(extension.running(context))
-
-        jobs = [job for extension in self._extensions for job in extension.worker_jobs(context)]
-        await stack.enter_async_context(self._maintenance.running(jobs))
-
-    @asynccontextmanager
-    async def _open_dead_letters(self, source: Source) -> AsyncIterator[DeadLetters]:
-        async with open_when_available(self._backend, source.dead_letters, stop=self._stop) as dead_letters:
-            yield observe_dead_letters(dead_letters, self._listeners)
+            await self._stack.enter_async_context(forwarder.running())
 
     @asynccontextmanager
     async def _open_subscription(self, feed: _Feed) -> AsyncIterator[Subscription]:
@@ -264,14 +262,7 @@ class Worker:
         async with open_when_available(self._backend, subscribe, stop=self._stop) as subscription:
             yield observe_subscription(subscription, self._listeners)
 
-    def _create_consumer(
-        self,
-        feed: _Feed,
-        guards: Mapping[str, EffectGuard],
-        providers: Mapping[type, object],
-        rate_limits: RateLimitStore | None,
-        dead_letters: Mapping[int, DeadLetters],
-    ) -> Consumer:
+    def _create_consumer(self, feed: _Feed) -> Consumer:
         key = feed.key
         group = feed.group
         topic = self._registry.topics[key[0]]
@@ -286,29 +277,29 @@ class Worker:
             on_attempt=attempt_callback(self._listeners),
         )
 
-        writes = cast(DeferredWrites, providers[DeferredWrites])
+        writes = cast(DeferredWrites, self._providers[DeferredWrites])
         pipeline = Pipeline(
             topic,
             group,
             [writes.watch(handler) for handler in self._registry.handlers[key]],
-            guards=guards,
+            guards=self._open_guards,
             slots_of=partial(self._limiters.slots_of, record_wait=observer.waited),
-            providers=providers,
+            providers=self._providers,
             middleware=self._registry.middleware,
-            scope=self._databases.scope,
+            scope=self.databases.scope,
             record_error=observer.failed,
             record_postponement=feed.health.made_progress,  # no restart or other worker would shorten the wait
-            rate_limits=rate_limits,
+            rate_limits=self._rate_limits,
             unknown_timeout=self._settings.worker.unknown_patience,
             is_external=is_external(self._backend, topic),
             clock=self._environment.clock,
             redact=Redactor(self._registry.redactors),
-            peers=self._peers.get(key),
+            peers=self.context.peers.get(key),
         )
 
         return Consumer(
             self._open_subscription(feed),
-            dead_letters[id(feed.source)],
+            self._dead_letters[id(feed.source)],
             pipeline,
             concurrency=self._registry.concurrency(key),
             settings=self._settings.worker,
@@ -316,7 +307,6 @@ class Worker:
             threads=self._hung_threads,
             observer=observer,
             lacks_database=partial(self._lacks_database, key),
-            group_pause=self._pause_states[group],
             hooks=self._registry.dead_letter_hooks,
         )
 

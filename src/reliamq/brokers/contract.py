@@ -9,7 +9,6 @@ from typing import Protocol
 
 import anyio
 
-from reliamq.brokers.routes import Broker
 from reliamq.brokers.status import BrokerStatus
 from reliamq.spi import Backend, Confirmation, Message, Publisher, TopicSpec
 
@@ -37,17 +36,6 @@ class Brokers(Protocol):
 
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         """Return the backend and the topics of each broker in use, by broker name. A single broker's name is None."""
-
-    def declared_at(self, topic: str) -> float | None:
-        """Return when its broker's audit declared a topic, on the monotonic clock, or None."""
-
-    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
-        """Return the brokers in use, each of which must pass a new audit because the application is opening.
-
-        Args:
-            audit: Declares the topics on a single broker, and raises if it is unavailable or not durable enough.
-                Several brokers have their own audits, which relays and subscriptions also wait for.
-        """
 
     def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
         """Open the publisher for a relay. This waits for a single broker until `stop` is set."""

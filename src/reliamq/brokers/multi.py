@@ -84,6 +84,14 @@ class MultiBroker:
         routes = Routes(brokers, topics)
         return cls(routes)
 
+    def audited_by(self, audit: Callable[[str, Backend], Awaitable[None]]) -> MultiBroker:
+        """Return a copy in which each broker must pass `audit(name, backend)` before its first use."""
+        brokers = {
+            name: replace(broker, durability_check=DurabilityCheck(partial(audit, name, broker.backend)))
+            for name, broker in self.routes.brokers.items()
+        }
+        return MultiBroker(replace(self.routes, brokers=brokers))
+
     # --- Backend ---------------------------------------------------------------------------------------------------
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> MultiBroker:
@@ -125,15 +133,6 @@ class MultiBroker:
 
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         return {broker.name: (broker.backend, self.routes.specs_of(broker, specs)) for broker in self.routes.in_use()}
-
-    def declared_at(self, topic: str) -> float | None:
-        return self.routes.require(topic).durability_check.passed_at
-
-    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
-        brokers = self.routes.in_use()
-        for broker in brokers:
-            broker.durability_check.reset()
-        return brokers
 
     def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
         return open_batch_router(self.routes, connect)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -30,16 +30,14 @@ class DurabilityCheck:
 
     Attributes:
         passed_at: When the audit passed, on the monotonic clock, or None.
-        surround: Returns a context manager that is part of each attempt.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[None]]) -> None:
         self._verify = verify
-        self.surround: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
         self.reset()
 
     def reset(self) -> None:
-        """Require a new audit before the next use, because the application is being opened again."""
+        """Require a new audit before the next use, because the application starts again."""
         self.passed_at: float | None = None
         self._lock = asyncio.Lock()
 
@@ -47,8 +45,7 @@ class DurabilityCheck:
         """Audit the broker, unless it has already passed."""
         async with self._lock:
             if self.passed_at is None:
-                async with self.surround():
-                    await self._verify()
+                await self._verify()
                 self.passed_at = time.monotonic()
 
 

@@ -10,7 +10,6 @@ import anyio
 
 from reliamq.brokers.availability import open_when_available
 from reliamq.brokers.contract import OpenPublisher
-from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.spi import Backend, Publisher, TopicSpec
 
@@ -22,7 +21,6 @@ class SingleBroker:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._durability_check: DurabilityCheck | None = None
 
     def backend_for(self, topic: str) -> Backend:
         return self._backend
@@ -32,13 +30,6 @@ class SingleBroker:
 
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         return {None: (self._backend, specs)}
-
-    def declared_at(self, topic: str) -> float | None:
-        return None if self._durability_check is None else self._durability_check.passed_at
-
-    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
-        self._durability_check = DurabilityCheck(audit)
-        return [Broker("", self._backend, self._durability_check)]
 
     @asynccontextmanager
     async def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AsyncIterator[Publisher]:

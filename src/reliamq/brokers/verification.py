@@ -12,7 +12,17 @@ from reliamq.parts._acceptance import apply_acceptance
 from reliamq.parts._finding_codes import Code, tag_of, worst_first
 from reliamq.runtime.progress import reporting_progress
 from reliamq.settings import Settings
-from reliamq.spi import WORKER_NUMBER, Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
+from reliamq.spi import (
+    WORKER_NUMBER,
+    Backend,
+    Capabilities,
+    Durability,
+    DurabilityError,
+    Finding,
+    NotPermitted,
+    Severity,
+    TopicSpec,
+)
 
 __all__ = ["default_durability", "label_findings", "required_durability", "verify_durability"]
 
@@ -48,6 +58,7 @@ async def verify_durability(
     accepted: Collection[str],
     label: str | None = None,
     is_quiet: bool = False,
+    must_declare: bool = True,
 ) -> None:
     """Declare the topics, audit the broker and log the findings.
 
@@ -58,6 +69,7 @@ async def verify_durability(
         accepted: The setting `accepted_findings`.
         label: What findings call it, such as `broker 'events'`, if the application has several brokers.
         is_quiet: Whether an earlier audit has already logged the findings.
+        must_declare: If False, a user without the permission to declare relies on another process to do so.
 
     Raises:
         DurabilityError: The broker is less durable than required.
@@ -65,7 +77,13 @@ async def verify_durability(
     subject = "the topics" if label is None else f"the topics of {label}"
     async with backend.storage() as storage:
         async with reporting_progress(f"step 1 of 2: declaring {subject}", logger.info):
-            found = list(await storage.declare(specs))
+            try:
+                found = list(await storage.declare(specs))
+            except NotPermitted as error:
+                if must_declare:
+                    raise
+                logger.warning("cannot declare %s, so another process must: %s", subject, error)
+                found = []
         async with reporting_progress(f"step 2 of 2: auditing {subject}", logger.info):
             found += await storage.audit(specs)
 

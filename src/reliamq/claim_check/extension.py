@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from reliamq.brokers import Brokers, TopicPublisher
+from reliamq.brokers import TopicPublisher
 from reliamq.claim_check.lifecycle import audit_lifecycle
 from reliamq.claim_check.publishing import uploading_publisher
 from reliamq.claim_check.relaying import uploading_batches
@@ -36,7 +36,8 @@ class ClaimCheckExtension(Extension):
     def wrap_publisher(self, publisher: TopicPublisher) -> AbstractAsyncContextManager[TopicPublisher]:
         return uploading_publisher(publisher, self._transforms(), self._app.get_settings().publisher.close_deadline)
 
-    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+    async def check_packet_limit(self, databases: Databases) -> None:
+        """Warn if a database would refuse the largest bodies."""
         for engine in await databases.startup_engines():
             for finding in await self.audit_database(engine):
                 log_finding(logger, logging.WARNING, finding, self._app.get_settings().accepted_findings)

@@ -71,7 +71,7 @@ def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
         )
 
     if app.schedules and not is_server:
-        anyio.run(Internals(app).load_schedule_topics)
+        anyio.run(Internals(app).prepare_query)
     return app
 
 
@@ -81,7 +81,7 @@ def load_app_to_change(target: str) -> Reliamq:
     This is for a command that changes a broker without opening the application.
     """
     app = load_shared_app(target)
-    run_async(Internals(app).environment.check_change)
+    run_async(Internals(app).prepare_change)
     return app
 
 

@@ -4,11 +4,9 @@
 
 Handlers run in the consumer's own tasks, because a broker's client cancels its tasks when a connection drops.
 
-While its group is paused, a consumer releases its deliveries and stops receiving. The backend then removes it from the
-group, as it does with any idle consumer, so it holds nothing that a broker's timeout or delivery limit could count.
-A consumer whose database is unreachable is suspended in the same way, so that its partitions go to other workers.
-So is one that has received a type which only workers of another version handle. It stays ready, or a deploy that
-removes a handler could never stop those workers.
+A consumer obeys the effect of its `reliamq.runtime.waits.Waits`. During a pause, for example, it releases its
+deliveries and stops receiving. The backend then removes it from the group, as it does with any idle consumer, so it
+holds nothing that a broker's timeout or delivery limit could count.
 """
 
 from __future__ import annotations
@@ -33,7 +31,6 @@ from reliamq.consuming.dispatcher import Dispatcher
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.in_flight import InFlightSet
 from reliamq.consuming.observer import Observer
-from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
@@ -41,6 +38,7 @@ from reliamq.parts.pause import until_reached
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import Account, delivery_account
+from reliamq.runtime.waits import Effect, Reason
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
 from reliamq.telemetry.errors import is_sensitive
@@ -75,7 +73,6 @@ class Consumer:
         threads: Shared by all consumers of the worker.
         observer: Records metrics, traces and health.
         lacks_database: Returns whether the handlers need a database that this worker cannot reach.
-        group_pause: Whether an operator has paused the group. By default, it is never paused.
         hooks: Called with each dead letter after it is stored.
     """
 
@@ -91,7 +88,6 @@ class Consumer:
         threads: HungThreads,
         observer: Observer,
         lacks_database: Callable[[], bool],
-        group_pause: PauseState | None = None,
         hooks: Sequence[DeadLetterHook] = (),
     ) -> None:
         self._subscription_context = subscription
@@ -103,13 +99,9 @@ class Consumer:
         self._threads = threads
         self._observer = observer
         self._label = observer.health.label
+        self._waits = observer.health.waits
         self._lacks_database = lacks_database
         self._hooks = hooks
-
-        self._group_pause = group_pause or PauseState()
-        self._suspension = PauseState()
-        self._standby = PauseState()
-        self._pauses = (self._group_pause, self._suspension, self._standby)
 
         self._in_flight: InFlightSet | None = None  # while the subscription is open
         self._membership: TellsJoined | None = None
@@ -117,12 +109,15 @@ class Consumer:
         self._beats_without_progress = 0
 
     async def run(self, stop: anyio.Event) -> None:
-        """Consume until `stop` is set. Then let handlers finish within `stop_deadline`, and release the rest (C8)."""
+        """Consume until `stop` is set. Then let handlers finish within `stop_deadline`, and release the rest (C8).
+
+        The consumer sets `stop` itself when a wait requires it to unsubscribe.
+        """
         if self._pipeline.largest_batch > self._settings.prefetch:
             logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
 
         await self._pipeline.peers.announce()
-        while self._observer.health.suspension is not None:
+        while self._waits.effect >= Effect.UNSUBSCRIBE:
             with anyio.move_on_after(HEARTBEAT_SECONDS):
                 await stop.wait()
                 return
@@ -149,7 +144,7 @@ class Consumer:
                 tasks.start_soon(in_flight.watch_attempts, self._pipeline.shortest_timeout)
 
                 health = self._observer.health
-                receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)
+                receiver = Receiver(subscription, in_flight, settler, dispatcher, health, limit)
                 await self._consume(receiver, dispatcher, in_flight, stop)
 
                 settle_seconds = max(MIN_SETTLE_SECONDS, self._settings.stop_deadline.total_seconds())
@@ -183,31 +178,25 @@ class Consumer:
             self._observer.flush()
 
     def beat(self) -> None:
-        """Update this consumer's metrics, suspension and health. Call this every `HEARTBEAT_SECONDS`."""
+        """Update this consumer's metrics, waits and health. Call this every `HEARTBEAT_SECONDS`."""
         if (in_flight := self._in_flight) is None:
             return
 
-        if self._group_pause.is_paused or self._pipeline.is_paused:
+        self._waits.update(Reason.CIRCUIT_OPEN, applies=self._pipeline.is_paused)
+        if Reason.GROUP_PAUSED in self._waits or Reason.CIRCUIT_OPEN in self._waits:
             self._observer.paused(HEARTBEAT_SECONDS)
         self._observer.flush()
         self._pipeline.key_check.check_next()
         self._suspend_without_database(in_flight)
-        if self._pipeline.peers.should_take_over() != self._standby.is_paused:
-            self._standby.update(is_paused=not self._standby.is_paused)
         self._update_health(in_flight)
 
     def _update_health(self, in_flight: InFlightSet) -> None:
-        health = self._observer.health
-        if self._suspension.is_paused:
-            health.problem = "its database is unreachable"
-        elif problem := self._pipeline.peers.why_not_ready():
-            health.problem = problem
-        elif self._standby.is_paused:
-            health.problem = None
-        else:
-            is_missing = self._membership is not None and not self._membership.joined
-            health.problem = "it is not in its group" if is_missing and not self._group_pause.is_paused else None
+        self._pipeline.peers.update_waits(self._waits)
+        is_missing = self._membership is not None and not self._membership.joined
+        self._waits.update(Reason.NOT_IN_GROUP, applies=is_missing and self._waits.effect is Effect.NONE)
+        self._waits.remove(Reason.CONNECTING)
 
+        health = self._observer.health
         health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
         if in_flight:
             health.has_work()
@@ -220,13 +209,14 @@ class Consumer:
         self._beats_without_progress = self._beats_without_progress + 1 if progress_at == self._progress_at else 0
         self._progress_at = progress_at
 
+        is_suspended = Reason.DATABASE_UNREACHABLE in self._waits
         if not self._lacks_database():
-            if self._suspension.is_paused:
+            if is_suspended:
                 logger.warning("%s: the database answers again; rejoining the group", self._label)
-                self._suspension.update(is_paused=False)
-        elif not self._suspension.is_paused and self._beats_without_progress >= SUSPEND_AFTER_BEATS:
+                self._waits.remove(Reason.DATABASE_UNREACHABLE)
+        elif not is_suspended and self._beats_without_progress >= SUSPEND_AFTER_BEATS:
             logger.error(SUSPENDED, self._label)
-            self._suspension.update(is_paused=True)
+            self._waits.add(Reason.DATABASE_UNREACHABLE)
             in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
     async def _consume(
@@ -238,8 +228,7 @@ class Consumer:
 
             async with anyio.create_task_group() as receiving:
                 receiving.start_soon(receiver.run)
-                for pause in self._pauses:
-                    receiving.start_soon(self._halt_on_pause, receiver, dispatcher, pause)
+                receiving.start_soon(self._obey_waits, receiver, dispatcher, stop)
                 await stop.wait()
                 receiving.cancel_scope.cancel()
 
@@ -252,13 +241,15 @@ class Consumer:
         if handler_tasks.cancel_scope.cancel_called:
             logger.warning("%s: some handlers did not finish in time; their messages are released", self._label)
 
-    async def _halt_on_pause(self, receiver: Receiver, dispatcher: Dispatcher, pause: PauseState) -> None:
-        """Until cancelled, halt the dispatcher when a pause begins, even while the receiver waits for the broker."""
+    async def _obey_waits(self, receiver: Receiver, dispatcher: Dispatcher, stop: anyio.Event) -> None:
+        """Until cancelled, apply the effect of a wait when it begins, even while the receiver waits for the broker."""
         while True:
-            await pause.wait_until(is_paused=True)
-            dispatcher.halt()
-            receiver.end_idle_wait()
-            await pause.wait_until(is_paused=False)
+            if self._waits.effect >= Effect.RELEASE:
+                dispatcher.halt()
+                receiver.end_idle_wait()
+            if self._waits.effect >= Effect.UNSUBSCRIBE:
+                stop.set()
+            await self._waits.wait_for_other_effect()
 
 
 class Receiver:
@@ -271,7 +262,6 @@ class Receiver:
         settler: Settler,
         dispatcher: Dispatcher,
         health: ComponentHealth,
-        pauses: Sequence[PauseState],
         limit: PrefetchLimit,
     ) -> None:
         self._subscription = subscription
@@ -279,7 +269,6 @@ class Receiver:
         self._settler = settler
         self._dispatcher = dispatcher
         self._health = health
-        self._pauses = pauses
         self._limit = limit
         self._outage_log = OutageLog(logger)
 
@@ -296,8 +285,8 @@ class Receiver:
     async def run(self) -> None:
         """Receive messages until cancelled."""
         while True:
-            if active := [pause for pause in self._pauses if pause.is_paused]:
-                await active[0].wait_until(is_paused=False)
+            if self._health.waits.effect >= Effect.RELEASE:
+                await self._health.waits.wait_for_other_effect()
             elif self._settler.is_requeuing:
                 # Until the broker has these messages back, it could deliver later ones with the same keys
                 await self._in_flight.wait_for_room()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from reliamq.runtime.waits import Waits
 from reliamq.spi import Message
 
 __all__ = ["Peers"]
@@ -13,9 +14,8 @@ class Peers:
     async def announce(self) -> None:
         """Tell the other workers which types this one handles. This takes at most a few seconds, and does not raise."""
 
-    def why_not_ready(self) -> str | None:
-        """Return why other workers may take messages that are meant for this one's handlers, or None."""
-        return None
+    def update_waits(self, waits: Waits) -> None:
+        """Add or remove the reasons for which a consumer of this worker waits because of the others."""
 
     async def handle(self, published_type: str, current_type: str) -> bool:
         """Return whether another worker handles a message for which this one has no handler.
@@ -31,7 +31,3 @@ class Peers:
 
     def report_other_key(self, message: Message) -> None:
         """Tell all processes that a message has another key than this worker's topic would give it, or none."""
-
-    def should_take_over(self) -> bool:
-        """Return whether this worker should leave its partitions to workers that handle more types."""
-        return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from reliamq.consuming.peers import Peers
@@ -14,6 +14,7 @@ from reliamq.handlers.handler import HandlerFactory
 from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import Listener
 from reliamq.runtime.clock import Clock
+from reliamq.runtime.waits import Effect, Reason
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Confirmation, Message, TopicSpec
 from reliamq.stores import Databases
@@ -76,10 +77,7 @@ class WorkerContext:
         losses: Tells a handler whether its database has lost data.
         resubscribe: Makes the consumers of a topic finish their running handlers, and open new subscriptions.
         health_of: Returns the health of the consumers of one of `groups`.
-        paused_by: Returns who has paused a group, or None.
-        peers: The other workers of each group. Fill it while entering `Extension.running`.
-        held_groups: Why a group must not start yet. It does not subscribe, is not registered, and gets no scheduled
-            runs. Add to it while entering `Extension.running`, and remove from it at any time.
+        peers: The other workers of each group. A startup step fills it.
     """
 
     settings: Settings
@@ -90,10 +88,21 @@ class WorkerContext:
     losses: RecentLosses
     resubscribe: Callable[[str], None]
     health_of: Callable[[tuple[str, str]], Sequence[ComponentHealth]]
-    paused_by: Callable[[str], str | None]
     peers: dict[tuple[str, str], Peers]
-    held_groups: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def runs_group(self, name: str) -> bool:
         """Return whether the worker runs a consumer group on any topic."""
         return any(group == name for _, group in self.groups)
+
+    def update_wait(self, key: tuple[str, str], reason: Reason, *, applies: bool, detail: str = "") -> None:
+        """Add or remove a reason for which the consumers of one of `groups` wait."""
+        for health in self.health_of(key):
+            health.waits.update(reason, applies=applies, detail=detail)
+
+    def wait_detail(self, key: tuple[str, str], reason: Reason) -> str | None:
+        """Return the detail of a reason for which one of `groups` waits, or None if it does not apply."""
+        return self.health_of(key)[0].waits.detail_of(reason)
+
+    def is_held(self, key: tuple[str, str]) -> bool:
+        """Return whether a group is left out of the registration, and gets no scheduled runs."""
+        return any(health.waits.effect is Effect.UNREGISTER for health in self.health_of(key))

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
-from reliamq.brokers import Brokers, TopicPublisher
+from reliamq.brokers import TopicPublisher
 from reliamq.extensions.contexts import WorkerContext
 from reliamq.handlers.parameters import Parameter
 from reliamq.maintenance import Job
@@ -23,7 +23,10 @@ __all__ = ["Extension"]
 
 
 class Extension:
-    """A feature that plugs into an application. Every hook is optional."""
+    """A feature that plugs into an application. Every hook is optional, and extensions are called in no fixed order.
+
+    A check that must pass before a process works is a step in `reliamq.app.startup.steps`.
+    """
 
     # --- declarations ----------------------------------------------------------------------------------------------
 
@@ -46,17 +49,7 @@ class Extension:
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
     def check_settings(self, settings: Settings) -> None:
-        """Raise ConfigurationError if the feature cannot work. `async with app` calls this before it connects."""
-
-    def declaring(self, broker: str) -> AbstractAsyncContextManager[object]:
-        """Return a context manager around each attempt to declare a broker's topics. Publishing waits for its exit.
-
-        This may be before the tables exist, or long after `opened`. An error counts as a failure of the audit.
-
-        Args:
-            broker: The name of the broker in the setting `brokers`, or `DEFAULT_BROKER`.
-        """
-        return nullcontext()
+        """Raise ConfigurationError if the feature cannot work. Each startup calls this before it connects."""
 
     def open_publisher(self, backend: Backend) -> AbstractAsyncContextManager[Publisher] | None:
         """Open the publisher of one broker in place of `backend.publisher`, or return None.
@@ -68,9 +61,6 @@ class Extension:
     def wrap_publisher(self, publisher: TopicPublisher) -> AbstractAsyncContextManager[TopicPublisher]:
         """Open the publisher through which the application publishes directly. Its topics are open."""
         return nullcontext(publisher)
-
-    async def opened(self, brokers: Brokers, databases: Databases) -> None:
-        """Run the last step of `async with app`. An error fails the startup. `databases` is closed afterwards."""
 
     def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AbstractAsyncContextManager[Publisher]:
         """Open the publisher through which a relay sends. The application may be closed.
@@ -107,10 +97,6 @@ class Extension:
     def listener(self) -> Listener | None:
         """Return the callbacks for events, if any. This is called whenever a publisher, a relay or a worker starts."""
         return None
-
-    def obstacles(self) -> Sequence[str]:
-        """Return why the running worker or relay is not ready. Any thread may call this, and probes show the text."""
-        return ()
 
     def checks(self, context: CheckContext) -> Iterable[Check]:
         """Return the read-only checks whose findings the status, the audit, the gauges and the dashboard report."""

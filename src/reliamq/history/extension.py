@@ -10,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from reliamq.brokers import Brokers, brokers_of
+from reliamq.brokers import BrokerConnections, brokers_of
 from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
@@ -56,7 +56,7 @@ class HistoryExtension(Extension):
 
     def __init__(self, app: AppContext) -> None:
         self._app = app
-        self._brokers: Brokers | None = None
+        self._brokers: BrokerConnections | None = None
         self._has_checked_readiness = False
 
     # --- queries ---------------------------------------------------------------------------------------------------
@@ -150,11 +150,6 @@ class HistoryExtension(Extension):
                 f"checks; set it to at least {as_setting(needed)}, or reduce reconcile.every"
             )
 
-    async def opened(self, brokers: Brokers, databases: Databases) -> None:
-        self._brokers = brokers
-        if recorder := self._create_recorder(databases):
-            await recorder.record_at_startup(databases)
-
     @asynccontextmanager
     async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
         async with self._recording_attempts(worker), self._checking_readiness(worker.databases):
@@ -216,6 +211,12 @@ class HistoryExtension(Extension):
         return [status_gauges(settings.tables)]
 
     # --- recording -------------------------------------------------------------------------------------------------
+
+    async def record_groups(self, brokers: BrokerConnections, databases: Databases) -> None:
+        """Record the application's groups at startup. The jobs of its worker and its relay keep them current."""
+        self._brokers = brokers
+        if recorder := self._create_recorder(databases):
+            await recorder.record_at_startup(databases)
 
     async def record_restored(self, key: GroupKey, since: float) -> None:
         """Make reconciliation expect a removed group to handle all messages since a Unix time. Raises any error."""

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from reliamq.parts._finding_codes import Code, tag_of, worst_first
+from reliamq.parts._finding_codes import tag_of, worst_first
+from reliamq.runtime.waits import Reason
 from reliamq.spi import Finding, GroupStatus, Severity
 
 __all__ = ["count_by_severity", "known_lag", "mark_cut_off", "merge_findings", "stops_consuming"]
@@ -28,7 +29,7 @@ def merge_findings(newer: Sequence[Finding], older: Iterable[Finding]) -> list[F
 
 def stops_consuming(finding: Finding) -> bool:
     """Return whether a finding says that the application receives nothing for a topic or a group."""
-    return tag_of(finding).code in (Code.SUSPENDED_GROUP, Code.MOVED_TOPIC)
+    return tag_of(finding).code in (Reason.GROUP_SUSPENDED, Reason.TOPIC_MOVED)
 
 
 def mark_cut_off(groups: Iterable[GroupStatus], findings: Iterable[Finding]) -> list[GroupStatus]:

@@ -23,6 +23,7 @@ from reliamq.monitoring.status import count_outbox
 from reliamq.monitoring.summary import summarize_group
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.waits import Reason
 from reliamq.settings import TableSettings
 from reliamq.spi import Finding, GroupStatus, NotPermitted, TopicSpec
 from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
@@ -196,9 +197,10 @@ class _BrokerGauges:
         self._failures[broker] = self._failures[broker] + 1 if is_down else 0
 
         if not is_down:
-            self._health.problem = None
+            self._health.waits.replace(None)
         elif min(self._failures.values()) > 1:  # one failure may be a leader change, which affects every process
-            self._health.problem = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
+            cause = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
+            self._health.waits.replace(Reason.BROKER_UNAVAILABLE, cause)
 
         if result is not None:
             self._results[broker] = result

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
 
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.waits import Reason, Wait
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, ComponentHealth, Health
@@ -27,18 +28,14 @@ class HealthMonitor:
     Args:
         poll_gauges: Polls the broker until cancelled, and records in its argument whether it responds.
         get_warnings: Returns `Health.warnings`, in any thread.
-        get_obstacles: Returns the reasons of features why the process is not ready, in any thread.
     """
 
     def __init__(
-        self,
-        poll_gauges: Callable[[ComponentHealth], Awaitable[None]],
-        get_warnings: Callable[[], Sequence[str]],
-        get_obstacles: Callable[[], Iterable[str]] = tuple,
+        self, poll_gauges: Callable[[ComponentHealth], Awaitable[None]], get_warnings: Callable[[], Sequence[str]]
     ) -> None:
-        self._get_obstacles = get_obstacles
         self._get_warnings = get_warnings
         self._poll_gauges = poll_gauges
+        self._startups: dict[ComponentHealth, None] = {}  # an ordered set
         self._components: dict[str, ComponentHealth] = {}  # a stopped component stays until it runs again
         self._heartbeats: dict[object, float] = {}  # when the event loop of each running worker and relay last ran
         self._broker: ComponentHealth | None = None  # set only while the broker is being polled
@@ -47,7 +44,7 @@ class HealthMonitor:
     def health(self) -> Health:
         """Return the current health. Any thread may call this."""
         self._was_queried = True
-        components = [component for component in (*self._components.copy().values(), self._broker) if component]
+        components = self._all_components()
         heartbeats = self._heartbeats.copy()
 
         not_live = []
@@ -57,8 +54,7 @@ class HealthMonitor:
         not_live += dict.fromkeys(reason for component in components if (reason := component.not_live))
 
         if components:
-            not_ready = [reason for component in components for reason in component.why_not_ready()]
-            not_ready += dict.fromkeys(self._get_obstacles())
+            not_ready = [str(wait) for component in components if (wait := component.unready_wait())]
         else:
             not_ready = [NOT_STARTED]
 
@@ -66,9 +62,22 @@ class HealthMonitor:
             tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())
         )
 
-    def register(self, components: Sequence[ComponentHealth]) -> None:
-        """Include these components in the health from now on, even if they take a long time to start."""
-        self._components |= {component.label: component for component in components}
+    def waits(self) -> list[Wait]:
+        """Return everything for which the application waits now, even if it stays ready. Any thread may call this."""
+        return [wait for component in self._all_components() for wait in component.current_waits()]
+
+    def _all_components(self) -> list[ComponentHealth]:
+        return list(filter(None, [*self._startups.copy(), *self._components.copy().values(), self._broker]))
+
+    def add_startup(self, startup: ComponentHealth, replaces: Collection[str]) -> None:
+        """Include a startup from its first step on, and drop the failed ones that have these labels."""
+        for earlier in list(self._startups):
+            if earlier.label in replaces and Reason.STARTUP_FAILED in earlier.waits:
+                self.remove_startup(earlier)
+        self._startups[startup] = None
+
+    def remove_startup(self, startup: ComponentHealth) -> None:
+        self._startups.pop(startup, None)
 
     @asynccontextmanager
     async def running(self, components: Sequence[ComponentHealth], stop: anyio.Event) -> AsyncIterator[None]:
@@ -78,7 +87,7 @@ class HealthMonitor:
             components: The health of the components.
             stop: Set when the components begin to shut down.
         """
-        self.register(components)
+        self._components |= {component.label: component for component in components}
         has_sdk = otel.find_metrics()
         key = object()
 
@@ -96,14 +105,14 @@ class HealthMonitor:
         finally:
             del self._heartbeats[key]
             for component in components:
-                component.stop_reason = "it has stopped"
+                component.waits.add(Reason.STOPPED)
 
     async def watch(self) -> None:
         """Poll the broker and the outbox until cancelled. If another task is polling, take over when it ends."""
         while self._broker is not None:  # noqa: ASYNC110  # an event would be bound to one event loop
             await anyio.sleep(HEARTBEAT_SECONDS)
 
-        self._broker = ComponentHealth("the broker", problem="it has not answered yet")
+        self._broker = ComponentHealth("the broker", reason=Reason.BROKER_UNCHECKED)
         try:
             with otel.quiet():
                 await self._poll_gauges(self._broker)
@@ -124,4 +133,4 @@ class HealthMonitor:
 async def _mark_stopping(components: Sequence[ComponentHealth], stop: anyio.Event) -> None:
     await stop.wait()
     for component in components:
-        component.stop_reason = "it is stopping"
+        component.waits.add(Reason.STOPPING)

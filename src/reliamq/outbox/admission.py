@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
 
+from reliamq.runtime.waits import Reason
 from reliamq.spi import ReliamqError
 
 __all__ = ["NotAdmitted", "admitted_by", "may_expire_rows", "require_admission"]
@@ -20,7 +21,12 @@ _check: ContextVar[Check | None] = ContextVar("reliamq_relay_admission", default
 
 
 class NotAdmitted(ReliamqError):
-    """The relay must leave the rows to other relays for now. The text has no URL, so health probes may show it."""
+    """A check directly before a claim has found a reason to wait. See `reliamq.runtime.waits.Wait`."""
+
+    def __init__(self, reason: Reason, detail: str = "") -> None:
+        super().__init__(reason.value.cause.format(detail))
+        self.reason = reason
+        self.detail = detail
 
 
 @contextmanager

@@ -60,7 +60,7 @@ class QuietRelay(Relay):
         self._busy_at = time.monotonic()
 
     async def _wait_quietly(self, stop: anyio.Event, wakeup: Wakeup) -> None:
-        while self._peek is not None and self._may_slow_down() and self._health.problem is None:
+        while self._peek is not None and self._may_slow_down() and self._health.waits.is_working:
             has_rows, until_due = await self._with_database_timeout(self._peek(self._lease.total_seconds()))
             if until_due <= 0:
                 return

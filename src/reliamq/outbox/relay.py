@@ -37,6 +37,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
+from reliamq.runtime.waits import Reason
 from reliamq.settings import TableSettings
 from reliamq.spi import (
     CLAIM_BYTES,
@@ -235,19 +236,19 @@ class Relay:
             if rows:
                 await self._relay_with_deadline(owner, rows, started)
         except NotAdmitted as error:
-            self._health.problem = str(error)
+            self._health.waits.replace(error.reason, error.detail)
             self._health.failed_at = time.monotonic()
             return None
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
             server = "broker" if isinstance(error, BrokerUnavailable) else "database"
             self._outage_log.warning("the relay waits for the %s: %s", server, error)
-            self._health.problem = "it waits for the database or the broker"
+            self._health.waits.replace(Reason.RELAY_OUTAGE)
             self._health.failed_at = time.monotonic()
             return None
 
         if self._is_full(rows):
             self._backlog.set()
-        self._health.problem = None
+        self._health.waits.replace(None)
         return len(rows)
 
     async def _relay_with_deadline(self, owner: str, rows: Sequence[OutboxRow], started: float) -> None:
@@ -294,7 +295,7 @@ class Relay:
             alarm.cancel()
 
     def _report_silent_database(self) -> None:
-        self._health.problem = "the database does not answer"
+        self._health.waits.replace(Reason.DATABASE_SILENT)
         self._log.warning("the database has not answered for %g s; still waiting", SILENT_DATABASE_SECONDS)
 
     def _is_full(self, rows: Sequence[OutboxRow]) -> bool:

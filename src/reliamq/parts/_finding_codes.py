@@ -11,26 +11,22 @@ from collections.abc import Iterable
 from dataclasses import InitVar, asdict, dataclass, fields
 from enum import Enum, auto
 
+from reliamq.runtime.waits import Reason
 from reliamq.spi import Finding, Severity
 
 __all__ = ["Code", "Tag", "tag_of", "with_code", "worst_first"]
 
 
 class Code(Enum):
-    """What a finding reports."""
+    """What a finding reports, unless it is a `Reason` for which processes wait."""
 
     FAILED_CHECK = auto()
     ENVIRONMENT_MARK = auto()
-    FOREIGN_DATABASE = auto()
     FORMER_BROKER = auto()
     FORMER_NAME = auto()
     STRANDED_ROWS = auto()
-    MOVED_TOPIC = auto()
     DIFFERENT_KEYS = auto()
-    SHARED_SCHEDULE = auto()
     SHARED_GROUP = auto()
-    MIXED_GROUP = auto()
-    SUSPENDED_GROUP = auto()
     RETIRED_GROUP = auto()
     REMOVED_HANDLER = auto()
     IGNORED_START = auto()
@@ -48,7 +44,7 @@ class Code(Enum):
 class Tag:
     """The code of a finding, and the topic and the group that it is about, if any."""
 
-    code: Code
+    code: Code | Reason
     topic: str | None = None
     group: str | None = None
 
@@ -69,7 +65,7 @@ class _TaggedFinding(Finding):
     __hash__ = Finding.__hash__
 
 
-def with_code(finding: Finding, code: Code, topic: str | None = None, group: str | None = None) -> Finding:
+def with_code(finding: Finding, code: Code | Reason, topic: str | None = None, group: str | None = None) -> Finding:
     """Return an equal finding that has a tag."""
     return _TaggedFinding(**asdict(finding), tag=Tag(code, topic, group))
 

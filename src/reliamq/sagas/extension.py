@@ -11,7 +11,6 @@ from typing import Any
 
 from sqlalchemy import Table
 
-from reliamq.brokers import Brokers
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, WorkerContext
 from reliamq.handlers import Backoff, Handler
 from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
@@ -109,7 +108,8 @@ class SagaExtension(Extension):
         for saga in self.by_name.values():
             _retention_of(saga, settings)
 
-    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+    async def check_tables(self, databases: Databases) -> None:
+        """Raise NotPermitted if the database user may not write the tables of sagas."""
         for engine in await databases.startup_engines():
             if engine.dialect.name != "sqlite":
                 await check_writable(engine, saga_tables(databases.settings.tables))

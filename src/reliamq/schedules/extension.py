@@ -85,4 +85,4 @@ class ScheduleExtension(Extension):
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
         # Only the workers that handle a schedule add its runs. Otherwise, missed runs would pile up on the broker
         schedules = [schedule for schedule in self._schedules.values() if worker.runs_group(schedule.group)]
-        return running_schedules(schedules, worker.databases, worker.settings, worker.clock, worker.held_groups)
+        return running_schedules(schedules, worker.databases, worker.settings, worker.clock, worker.is_held)

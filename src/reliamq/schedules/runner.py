@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -57,11 +57,11 @@ async def running_schedules(
     databases: Databases,
     settings: Settings,
     clock: Clock,
-    held_groups: Collection[tuple[str, str]],
+    is_held: Callable[[tuple[str, str]], bool],
 ) -> AsyncIterator[None]:
     """Add runs as they become due during the block. Database errors are logged and retried.
 
-    A schedule gets no runs while its topic and group are in `held_groups`, which is a live view.
+    A schedule gets no runs while `is_held` returns True for its topic and group.
 
     Raises:
         ConfigurationError: The database, the table or a permission is missing at startup. For a tenant, this is only
@@ -79,7 +79,7 @@ async def running_schedules(
 
     async def step() -> float:
         nonlocal delay
-        active = [schedule for schedule in schedules if (schedule.topic.name, schedule.group) not in held_groups]
+        active = [schedule for schedule in schedules if not is_held((schedule.topic.name, schedule.group))]
         with low_priority(when=delay == MAX_SLEEP_SECONDS):  # no run is due
             delay = await _add_to_all_outboxes(active, databases, settings, clock) if active else RETRY_SECONDS
 

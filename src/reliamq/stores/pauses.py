@@ -6,20 +6,21 @@ A pause is a row in the database, so it survives restarts. Each worker reads the
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from reliamq.consuming.pause_state import Paused, PauseState
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
+from reliamq.runtime.waits import Reason, Waits
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
 from reliamq.spi.arguments import need
 from reliamq.stores.contract import Databases, require_database
+from reliamq.stores.paused import Paused
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.stores.lock_table.pauses import SqlPauses
@@ -92,20 +93,20 @@ class Pauses:
 
 @asynccontextmanager
 async def polling_pauses(
-    databases: Databases, states: Mapping[str, PauseState], on_success: Callable[[], None]
+    databases: Databases, waits: Mapping[str, Sequence[Waits]], on_success: Callable[[], None]
 ) -> AsyncIterator[None]:
-    """Update the pause state of each group from the database: once before the block, and every second during it.
+    """Update the waits of each group from the database: once before the block, and every second during it.
 
     Args:
         databases: The worker's databases.
-        states: The pause state of each group. They stay unchanged while the database cannot be read.
+        waits: The waits of each group's consumers. They stay unchanged while the database cannot be read.
         on_success: Called after each successful read.
     """
     from reliamq.stores.lock_table.pauses import SqlPauses
 
     # Not the handlers' engine, because their transactions may hold every connection of it
     store = SqlPauses(await databases.loop_engine("pausing a group"), databases.settings.tables)
-    poller = _PausePoller(store, states, on_success)
+    poller = _PausePoller(store, waits, on_success)
     delay = await poller.refresh()
 
     async with background_tasks(poll(poller.refresh, POLL_SECONDS, initial_delay=delay)):
@@ -113,17 +114,17 @@ async def polling_pauses(
 
 
 class _PausePoller:
-    def __init__(self, store: SqlPauses, states: Mapping[str, PauseState], on_success: Callable[[], None]) -> None:
+    def __init__(self, store: SqlPauses, waits: Mapping[str, Sequence[Waits]], on_success: Callable[[], None]) -> None:
         self._store = store
-        self._states = states
+        self._waits = waits
         self._on_success = on_success
         self._is_failing = False
 
     async def refresh(self) -> float:
-        """Update the pause states, and return the seconds until the next poll."""
+        """Update the waits, and return the seconds until the next poll."""
         try:
             with low_priority():
-                paused = await self._store.read(self._states)
+                paused = await self._store.read(self._waits)
         except Exception as error:  # the worker keeps running, and polls again later
             if not self._is_failing:
                 logger.warning("cannot read the paused groups; keeping their current state: %s", summarize_error(error))
@@ -139,11 +140,13 @@ class _PausePoller:
         return POLL_SECONDS
 
     def _apply(self, paused: Mapping[str, Paused]) -> None:
-        for group, state in self._states.items():
-            state.paused_by = paused[group].by if group in paused else None
-            if group in paused and not state.is_paused:
-                logger.warning("group '%s' stops consuming, because %r has paused it", group, paused[group].by)
-                state.update(is_paused=True)
-            elif group not in paused and state.is_paused:
+        for group, consumers in self._waits.items():
+            by = paused[group].by if group in paused else ""
+            was_paused = Reason.GROUP_PAUSED in consumers[0]
+            if group in paused and not was_paused:
+                logger.warning("group '%s' stops consuming, because %r has paused it", group, by)
+            elif group not in paused and was_paused:
                 logger.warning("group '%s' resumes consuming", group)
-                state.update(is_paused=False)
+
+            for waits in consumers:
+                waits.update(Reason.GROUP_PAUSED, applies=group in paused, detail=by)

@@ -7,9 +7,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
+
+from reliamq.runtime.waits import Reason, Wait, Waits
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVENESS_TIMEOUT", "STALL_TIMEOUT", "ComponentHealth", "Health"]
 
@@ -56,21 +57,18 @@ class ComponentHealth:
     Args:
         label: The name of the component in health messages.
         stall_timeout: How many seconds the component may have pending work without making progress.
-        problem: The initial value of that attribute.
+        reason: Why it waits at first.
 
     Attributes:
-        problem: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
-        stop_reason: Set once the component is stopping or has stopped. It takes precedence over `problem`.
-        suspension: Why a consumer must not subscribe to its group, or None. It takes precedence over `problem`.
+        waits: Why the component waits now.
         not_live: Why the component cannot recover without a restart of the process, or None.
         failed_at: When a relay last failed to send a row, in seconds on the monotonic clock.
     """
 
-    def __init__(self, label: str, stall_timeout: float = STALL_TIMEOUT, problem: str = "it is starting") -> None:
+    def __init__(self, label: str, stall_timeout: float = STALL_TIMEOUT, reason: Reason = Reason.CONNECTING) -> None:
         self.label = label
-        self.problem: str | None = problem
-        self.stop_reason: str | None = None
-        self.suspension: str | None = None
+        self.waits = Waits(label)
+        self.waits.add(reason)
         self.not_live: str | None = None
         self.failed_at = -inf
         self._stall_timeout = stall_timeout
@@ -104,10 +102,13 @@ class ComponentHealth:
         """Leave time that was spent waiting for other components out of the time without progress."""
         self._stall_start = min(self._stall_start + seconds, time.monotonic())
 
-    def why_not_ready(self) -> Iterator[str]:
-        """Yield the reason why the component is not ready, if there is one."""
-        now = time.monotonic()
-        if reason := self.stop_reason or self.suspension or self.problem:
-            yield f"{self.label}: {reason}"
-        elif self.is_stalled:
-            yield f"{self.label}: messages are pending, but none was finished for {now - self._stall_start:.0f} s"
+    def current_waits(self) -> list[Wait]:
+        """Return `waits`, and a lack of progress. Any thread may call this."""
+        waits = self.waits.current()
+        if self.is_stalled:
+            waits.append(Wait(self.label, Reason.NO_PROGRESS, f"{time.monotonic() - self._stall_start:.0f}"))
+        return waits
+
+    def unready_wait(self) -> Wait | None:
+        """Return the first wait that fails readiness, if there is one."""
+        return next((wait for wait in self.current_waits() if not wait.reason.value.is_ready), None)

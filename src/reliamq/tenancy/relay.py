@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from reliamq.outbox.wakeup import locate
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.runtime.waits import Reason, Wait
 from reliamq.settings import Settings
 from reliamq.spi import Publisher
 from reliamq.stores import relay_options
@@ -106,7 +107,7 @@ class TenantRelays:
             self._states[tenant_db] = state
             tasks.start_soon(self._supervise, tenant_db, state, publisher)
 
-        self.health.problem = "it cannot list the tenants" if self._directory.refresh_error and not listed else None
+        self.health.waits.replace(Reason.TENANTS_UNLISTED if self._directory.refresh_error and not listed else None)
 
     async def _supervise(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
         delay = RetryDelay(**RETRY_DELAYS)
@@ -117,7 +118,7 @@ class TenantRelays:
                     await self._relay(tenant_db, state, publisher)
             except Exception as error:  # one tenant's failure, such as a corrupt row, must not affect the others
                 logger.warning("tenant '%s': relay failed; retrying: %s", tenant_db.tenant.name, summarize_error(error))
-                state.health.problem = "it is waiting for the database or the broker"
+                state.health.waits.replace(Reason.RELAY_OUTAGE)
                 with anyio.move_on_after(delay.longer()):
                     await state.stop.wait()
 
@@ -202,10 +203,9 @@ class _CombinedHealth(ComponentHealth):
         super().__init__("the relay")
         self._states = states
 
-    def why_not_ready(self) -> Iterator[str]:
-        own_reasons = list(super().why_not_ready())
-        tenant_reasons = [next(state.health.why_not_ready(), None) for state in self._states.copy().values()]
-
-        yield from own_reasons
-        if not own_reasons and tenant_reasons and all(tenant_reasons):
-            yield f"{self.label}: it serves no tenant; for example {tenant_reasons[0]}"
+    def current_waits(self) -> list[Wait]:
+        waits = super().current_waits()
+        tenant_waits = [state.health.unready_wait() for state in self._states.copy().values()]
+        if tenant_waits and all(tenant_waits) and (example := tenant_waits[0]) is not None:
+            waits.append(Wait(self.label, Reason.NO_TENANT_SERVED, example.description))
+        return waits

@@ -89,4 +89,4 @@ async def test_only_production_may_change_the_broker_while_an_alarm_hides_the_ma
 
     async with alarm(rabbitmq, "memory"):
         await eventually(is_mark_hidden)
-        await Internals(production.app).environment.check_change()
+        await Internals(production.app).prepare_change()

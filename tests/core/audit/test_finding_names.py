@@ -23,6 +23,7 @@ from reliamq.operations.audit import audit_all
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.parts._finding_codes import Code, Tag, tag_of, with_code
 from reliamq.parts.rules import Rule
+from reliamq.runtime.waits import Reason
 from reliamq.spi import Finding, GroupSpec, Severity
 from tests.core.history.reconciling import run_command
 from tests.support.services import Service
@@ -78,7 +79,7 @@ async def test_names_after_a_rolled_back_rename(tmp_path: Path) -> None:
     consumer = await status_of(Service(tmp_path, handles=["old"]))
     publisher = await status_of(publishing)
 
-    assert consumer["risks:group-old-of-topic-orders:its-state"] == Tag(Code.SUSPENDED_GROUP, "orders", "old")
+    assert consumer["risks:group-old-of-topic-orders:its-state"] == Tag(Reason.GROUP_SUSPENDED, "orders", "old")
     assert publisher["risks:group-old-of-topic-orders:its-name"] == Tag(Code.RETIRED_GROUP, "orders", "old")
 
 
@@ -134,17 +135,17 @@ async def test_names_of_findings_that_need_several_servers_or_processes(monkeypa
     ]
 
     assert tags_by_name(findings) == {
-        "risks:topic-orders:its-broker": Tag(Code.MOVED_TOPIC, "orders"),
+        "risks:topic-orders:its-broker": Tag(Reason.TOPIC_MOVED, "orders"),
         "risks:the-database:environment": Tag(Code.ENVIRONMENT_MARK),
         "unseen:tenant-acme:environment": Tag(Code.ENVIRONMENT_MARK),
-        "risks:group-billing-of-topic-orders:the-set-of-handled-types": Tag(Code.MIXED_GROUP, *group),
-        "risks:schedule-cleanup:the-number-of-functions": Tag(Code.SHARED_SCHEDULE, "runs"),
+        "risks:group-billing-of-topic-orders:the-set-of-handled-types": Tag(Reason.HANDLED_BY_PEERS, *group),
+        "risks:schedule-cleanup:the-number-of-functions": Tag(Reason.SCHEDULE_SHARED, "runs"),
         "risks:topic-orders:the-key": Tag(Code.DIFFERENT_KEYS, "orders"),
         "risks:group-billing-of-topic-orders:the-number-of-databases": Tag(Code.SHARED_GROUP, *group),
         "risks:group-billing-of-topic-orders:the-handler-of-Refund": Tag(Code.REMOVED_HANDLER, *group),
         "risks:former-broker-old:6379:its-state": Tag(Code.FORMER_BROKER),
         "loses:tables-reliamq_:rows": Tag(Code.STRANDED_ROWS),
-        "risks:the-outbox:its-database": Tag(Code.FOREIGN_DATABASE),
+        "risks:the-outbox:its-database": Tag(Reason.UNRELATED_BROKER),
     }
 
 
@@ -170,11 +171,11 @@ def test_audit_rules_keep_the_names_of_their_settings(package: str) -> None:
 
 
 def test_a_code_changes_neither_equality_nor_json_and_survives_a_new_subject() -> None:
-    coded = with_code(PLAIN, Code.MOVED_TOPIC, "orders")
+    coded = with_code(PLAIN, Reason.TOPIC_MOVED, "orders")
 
     assert (coded == PLAIN, coded == PLAIN, len({coded, PLAIN}), asdict(coded)) == (True, True, 1, asdict(PLAIN))
     assert coded != replace(PLAIN, found="2")
-    assert tag_of(replace(coded, subject="broker 'eu', topic orders")) == Tag(Code.MOVED_TOPIC, "orders")
+    assert tag_of(replace(coded, subject="broker 'eu', topic orders")) == Tag(Reason.TOPIC_MOVED, "orders")
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ async def test_a_broker_that_is_down_at_startup_is_used_when_it_recovers(tmp_pat
         await shop.add(range(-1, 20), "remote", "local")
         await eventually(lambda: shop.handled["local"] == list(range(20)))
         await shop.wait_for_dead_letters("local")
-        reason = "topic 'remote', group 'g': it has not read the broker's metadata yet"
+        reason = "topic 'remote', group 'g': it has not read the broker's metadata yet [metadata-unread]"
         await eventually(lambda: shop.app.health().not_ready == (reason,))
         assert shop.app.health().live
 

@@ -9,9 +9,10 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from reliamq.consuming.pause_state import PauseState
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import ShareSubscription, present
+from reliamq.runtime.waits import Reason
+from reliamq.telemetry.health import ComponentHealth
 from tests.support.local_app import Order, working
 from tests.support.memory_log import MemoryBroker
 from tests.support.waiting import eventually
@@ -88,8 +89,8 @@ async def test_the_first_message_after_a_quiet_time_is_handled_at_once():
 
 
 async def test_a_pause_ends_the_wait_of_an_idle_consumer(monkeypatch):
-    pause = PauseState()
-    monkeypatch.setattr("reliamq.app.worker.PauseState", lambda: pause)
+    health = ComponentHealth("the consumer")
+    monkeypatch.setattr("reliamq.app.worker.ComponentHealth", lambda *arguments: health)
     handled = []
     app, orders = create_app(MemoryBroker(), handled)
 
@@ -100,9 +101,9 @@ async def test_a_pause_ends_the_wait_of_an_idle_consumer(monkeypatch):
 
         await anyio.sleep(10)
         assert not await has_left()
-        pause.update(is_paused=True)
+        health.waits.add(Reason.GROUP_PAUSED)
         await eventually(has_left, 10)
 
         await orders.publish(Order(number=1))
-        pause.update(is_paused=False)
+        health.waits.remove(Reason.GROUP_PAUSED)
         await eventually(lambda: handled, 10)

@@ -195,7 +195,7 @@ async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
             failing.clear()
             await jobs.publish(Job(number=2))
             await eventually(lambda: app.health().ready)
-        assert (await client.get("/readyz")).text == "topic 'jobs', group 'g': it has stopped\n"
+        assert (await client.get("/readyz")).text == "topic 'jobs', group 'g': it has stopped [stopped]\n"
         assert [(await client.get("/metrics")).status_code, (await client.post("/livez")).status_code] == [404, 405]
 
 
@@ -209,7 +209,8 @@ async def test_a_worker_that_has_failed_is_not_ready_although_the_application_is
         with pytest.raises(ConfigurationError):
             await app.run_worker(anyio.Event())
 
-        assert app.health().not_ready == ("topic 'jobs', group 'g': it is starting",)
+        (reason,) = app.health().not_ready
+        assert reason == "the worker: its startup has failed in the step 'providers' [startup-failed]"
 
 
 async def needs_a_path(job: Job, path: Path) -> None:

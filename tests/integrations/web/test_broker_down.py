@@ -110,7 +110,7 @@ async def test_nothing_is_sent_to_a_broker_that_comes_back_and_fails_the_audit(
             await shop.topic.publish(Placed(number=2), deadline=timedelta(seconds=0.5))
         async with shop.app.outbox_store() as store:
             assert (await store.status()).waiting == 1
-        assert "the relay: it is waiting for the broker" in shop.app.health().not_ready
+        assert "the relay: it is starting, in the step 'brokers' [startup-step]" in shop.app.health().not_ready
 
 
 @pytest.mark.full

@@ -24,7 +24,7 @@ def test_the_generated_pages_are_current() -> None:
     pages = current_pages()
     outdated = [path.name for path, text in pages.items() if path.read_text("utf-8") != text]
 
-    assert len(pages) == 5
+    assert len(pages) == 6
     assert outdated == [], "run: make reference"
 
 

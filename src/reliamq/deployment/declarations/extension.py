@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, cast
 
-from reliamq.brokers import TopicPublisher, brokers_of
+from reliamq.brokers import brokers_of
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_mixed_groups, types_of
 from reliamq.deployment.declarations.keys import find_different_keys, key_fields_of
@@ -30,10 +30,7 @@ READ_TIMEOUT_SECONDS = 30.0
 
 
 class DeclarationsExtension(Extension):
-    """Registers what a process declares, and reports where running processes disagree.
-
-    It must precede the extension that starts the sessions, so that a worker's first registration is complete.
-    """
+    """Registers what a process declares, and reports where running processes disagree."""
 
     def __init__(self, app: AppContext, sessions: MetadataSessions, schedules: Mapping[str, DeclaredSchedule]) -> None:
         self._app = app
@@ -47,7 +44,8 @@ class DeclarationsExtension(Extension):
         return handlers
 
     @asynccontextmanager
-    async def wrap_publisher(self, publisher: TopicPublisher) -> AsyncIterator[TopicPublisher]:
+    async def registering_keys(self) -> AsyncIterator[None]:
+        """Add the key of each topic to the registration of this process."""
         brokers = brokers_of(self._app.get_backend())
         own = [topic for topic in self._app.topics.values() if topic.foreign is None]
 
@@ -59,10 +57,11 @@ class DeclarationsExtension(Extension):
                         session.usage.declared_without_key.add(topic.name)
                     else:
                         session.usage.key_fields[topic.name] = key_fields_of(topic)
-            yield publisher
+            yield
 
     @asynccontextmanager
-    async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
+    async def registering_handlers(self, worker: WorkerContext) -> AsyncIterator[None]:
+        """Add the message types and the schedules of a worker to the registration of this process."""
         brokers = brokers_of(self._app.get_backend())
         handlers = self._handlers_by_group()
 
@@ -75,8 +74,8 @@ class DeclarationsExtension(Extension):
                     worker.peers[group] = RegisteredPeers(session, group, types)
                     if (schedule := self._schedules.get(group[0])) is not None:
                         session.usage.schedules[group] = schedule.function
-                    if group in worker.held_groups:
-                        session.usage.held_groups = worker.held_groups
+                    if worker.is_held(group):
+                        session.usage.is_held = worker.is_held
             yield
 
     def checks(self, context: CheckContext) -> Iterable[Check]:

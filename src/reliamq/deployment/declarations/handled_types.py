@@ -22,7 +22,8 @@ from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.registry.watcher import POLL_SECONDS, Watcher
 from reliamq.handlers import Handler
-from reliamq.parts._finding_codes import Code, with_code
+from reliamq.parts._finding_codes import with_code
+from reliamq.runtime.waits import Reason, Waits
 from reliamq.spi import Finding, Message, Severity
 from reliamq.topics.groups import GroupKey
 
@@ -42,8 +43,6 @@ MAX_ANNOUNCING_SECONDS = 60.0
 DEPLOY_SECONDS = 600.0
 """Two functions may share a schedule for this long, because a deploy may be renaming one."""
 
-ANNOUNCING = "the other workers are still learning which types it handles"
-SHARED_SCHEDULE = "another worker takes runs of this schedule for {}; give each schedule its own name= in app.every"
 UNREADABLE = "cannot read from the broker whether another worker of the group handles this type"
 OTHER_KEY = "Message {} has another key than this worker declares."
 MISSING_KEY = "Message {} has no key, although this worker declares one."
@@ -101,12 +100,21 @@ class RegisteredPeers(Peers):
             with anyio.move_on_after(REQUEST_SECONDS):
                 await self._session.register()
 
-    def why_not_ready(self) -> str | None:
+    def update_waits(self, waits: Waits) -> None:
         self._update()
         now = time.monotonic()
-        if rivals := [function for function, since in self._rivals_since.items() if now > since + DEPLOY_SECONDS]:
-            return SHARED_SCHEDULE.format(min(rivals))
-        return ANNOUNCING if now < self._announced_at and self._has_narrower_peer() else None
+
+        rivals = [function for function, since in self._rivals_since.items() if now > since + DEPLOY_SECONDS]
+        waits.update(Reason.SCHEDULE_SHARED, applies=bool(rivals), detail=min(rivals, default=""))
+        waits.update(Reason.ANNOUNCING_TYPES, applies=now < self._announced_at and self._has_narrower_peer())
+
+        awaited = sorted(self._awaited_types)
+        waits.update(Reason.HANDLED_BY_PEERS, applies=bool(awaited), detail=", ".join(awaited))
+        waits.update(Reason.LEFT_TO_PEERS, applies=bool(awaited) and self._has_wider_peer())
+
+    def _has_wider_peer(self) -> bool:
+        # If each version lacks a type of the other, both keep their partitions, and only those messages wait
+        return all(any(types > self._types for types in versions) for versions in self._versions)
 
     def _has_narrower_peer(self) -> bool:
         return any(self._types - types for versions in self._versions for types in versions)
@@ -151,13 +159,6 @@ class RegisteredPeers(Peers):
         if now >= reported_until.get(topic, -inf):
             logger.warning("%s", describe_different_keys(topic, evidence))
         reported_until[topic] = now + KEY_REPORT_SECONDS
-
-    def should_take_over(self) -> bool:
-        # If each version lacks a type of the other, both keep their partitions, and only those messages wait
-        self._update()
-        return bool(self._awaited_types) and all(
-            any(types > self._types for types in versions) for versions in self._versions
-        )
 
     def _update(self) -> None:
         watchers = self._session.watchers
@@ -209,4 +210,4 @@ def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Regi
                 promise="C14",
                 problem="its workers handle different message types",
             )
-            yield with_code(finding, Code.MIXED_GROUP, topic, group)
+            yield with_code(finding, Reason.HANDLED_BY_PEERS, topic, group)

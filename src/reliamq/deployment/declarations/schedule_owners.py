@@ -24,11 +24,12 @@ from reliamq.deployment.registry.entries import Registration, ScheduleOwner
 from reliamq.deployment.registry.service import read_database_id, service_name, share_origin
 from reliamq.deployment.registry.sessions import Session, has_metadata, open_session
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Observed, Snapshot
-from reliamq.extensions import AppContext, Extension, WorkerContext
-from reliamq.parts._finding_codes import Code, with_code
+from reliamq.extensions import AppContext, WorkerContext
+from reliamq.parts._finding_codes import with_code
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.waits import Reason
 from reliamq.settings import Settings
 from reliamq.spi import Backend, ConfigurationError, Finding, Severity
 from reliamq.stores import Databases
@@ -48,8 +49,6 @@ RETRY_SECONDS = 5.0
 MOVED = "schedule '%s': service '%s' has a schedule with this name, so this service uses the topic '%s'"
 UNCHECKED = "cannot check whether another service has a schedule with the same name: %s"
 RETRYING = "cannot check which service owns the schedules, so they wait; retrying: %s"
-UNCONFIRMED = "it cannot check yet whether another service has a schedule with this name"
-REFUSED = "another service has a schedule with this name; the log has the fix"
 TAKEN = (
     "schedule '{name}': service '{owner.service}' has a schedule with this name, which was not known when the "
     "application opened; start this process again, and it will use its own topic"
@@ -77,8 +76,8 @@ class _Conflict(Exception):
     """A worker would take the runs of another service."""
 
 
-class ScheduleOwners(Extension):
-    """Chooses the topic of each schedule. It must precede the extension that adds the runs.
+class ScheduleOwners:
+    """Chooses the topic of each schedule.
 
     Args:
         app: The application.
@@ -159,12 +158,14 @@ class ScheduleOwners(Extension):
         return schedule.topic.name == schedule.group and _is_other_service(own, owner)
 
     @asynccontextmanager
-    async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
+    async def holding_unconfirmed(self, worker: WorkerContext) -> AsyncIterator[None]:
         """Hold each schedule until this service is known to own its topic. Other groups run meanwhile."""
         retries = []
         for backend, schedules in self._by_backend():
             if schedules := [schedule for schedule in schedules if worker.runs_group(schedule.group)]:
-                worker.held_groups.update(dict.fromkeys(map(_group_of, schedules), UNCONFIRMED))
+                for schedule in schedules:
+                    worker.update_wait(_group_of(schedule), Reason.SCHEDULE_UNCONFIRMED, applies=True)
+
                 try:
                     await self._release(worker, backend, schedules)
                 except _Conflict as conflict:
@@ -184,9 +185,9 @@ class ScheduleOwners(Extension):
             except _Conflict as conflict:  # only a new process can choose another topic
                 logger.error("%s", conflict)
                 refused, *schedules = _held(worker, held)
-                worker.held_groups[_group_of(refused)] = REFUSED
                 for health in worker.health_of(_group_of(refused)):
-                    health.not_live = f"{health.label}: {REFUSED}"
+                    health.waits.add(Reason.SCHEDULE_TAKEN)
+                    health.not_live = f"{health.label}: {Reason.SCHEDULE_TAKEN.value.cause}"
             except Exception as error:
                 self._log_failure(error)
 
@@ -207,7 +208,7 @@ class ScheduleOwners(Extension):
                         await session.watchers[0].refresh()
                 except ConfigurationError as error:  # version 0.3 runs schedules without permissions for the metadata
                     self._outage_log.warning(UNCHECKED, summarize_error(error), key=UNCHECKED)
-                del worker.held_groups[_group_of(schedule)]
+                worker.update_wait(_group_of(schedule), Reason.SCHEDULE_UNCONFIRMED, applies=False)
 
     async def _confirm(
         self, session: Session, schedule: DeclaredSchedule, own: ScheduleOwner, started_at: float
@@ -242,7 +243,7 @@ def _group_of(schedule: DeclaredSchedule) -> tuple[str, str]:
 
 
 def _held(worker: WorkerContext, schedules: Sequence[DeclaredSchedule]) -> list[DeclaredSchedule]:
-    return [schedule for schedule in schedules if _group_of(schedule) in worker.held_groups]
+    return [schedule for schedule in schedules if worker.is_held(_group_of(schedule))]
 
 
 @asynccontextmanager
@@ -342,4 +343,4 @@ def find_shared_schedules(schedule: DeclaredSchedule, registrations: Collection[
             promise="O10",
             problem=f"{len(owners)} functions share its name",
         )
-        yield with_code(finding, Code.SHARED_SCHEDULE, schedule.topic.name)
+        yield with_code(finding, Reason.SCHEDULE_SHARED, schedule.topic.name)

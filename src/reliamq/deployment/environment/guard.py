@@ -7,8 +7,6 @@ import logging
 from collections.abc import Awaitable
 from contextlib import nullcontext
 
-import anyio
-
 from reliamq.brokers.composite import members_of
 from reliamq.brokers.first_contact import run_check
 from reliamq.deployment.environment.servers import READ_SECONDS, all_brokers, broker_mark, database_mark, lease_mark
@@ -17,7 +15,6 @@ from reliamq.extensions import AppContext
 from reliamq.outages import may_be_transient
 from reliamq.runtime.environment import WrongEnvironment, require_environment
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.retrying import retry
 from reliamq.runtime.tasks import gather_all
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata
@@ -106,20 +103,10 @@ class EnvironmentGuard:
                     if isinstance(result, WrongEnvironment):
                         raise result
 
-    async def wait_until_checked(self, stop: anyio.Event) -> bool:
-        """Check the servers of a worker or a relay as soon as they respond. Return False if `stop` is set first."""
-
-        async def check() -> bool:
-            if not stop.is_set():
-                await self.check_database()
-                await self._check_brokers()
-                await _unless_down(self.check_leases())
-            return not stop.is_set()
-
-        def report(error: Exception) -> None:
-            logger.warning("waiting for a server, trying again: %s", summarize_error(error))
-
-        return await retry(check, when=may_be_transient, on_retry=report, stop=stop)
+    async def check_stores(self) -> None:
+        """Check the database, and the server in the setting `leases` unless it is down."""
+        await self.check_database()
+        await _unless_down(self.check_leases())
 
     async def _check_brokers(self) -> None:
         brokers = all_brokers(self._app)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
-from reliamq.deployment.migration.admission import GroupAdmission
 from reliamq.deployment.migration.barrier import has_timed_out, reopened
 from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.repartition import finish_resizing
@@ -25,7 +24,6 @@ TICK_SECONDS = 1.0
 RETRY_SECONDS = 5.0
 REPEAT_SECONDS = 600.0
 
-MOVED = "topic '{}': it is on another broker; the log has the settings broker and previous_broker for it"
 STUCK = "topic '%s' is held, because the process that was changing it has stopped, and this one cannot finish: %s"
 
 
@@ -35,13 +33,9 @@ class Supervisor:
     Args:
         session: The metadata of the broker, or of both brokers.
         resubscribe: Makes a worker reopen the subscriptions of a topic. A relay has none.
-        admission: Suspends a worker's retired groups.
     """
 
-    def __init__(
-        self, session: Session, resubscribe: Callable[[str], None] | None, admission: GroupAdmission | None
-    ) -> None:
-        self._admission = admission
+    def __init__(self, session: Session, resubscribe: Callable[[str], None] | None) -> None:
         self._session = session
         self._resubscribe = resubscribe
         self._throttle = LogThrottle(REPEAT_SECONDS)
@@ -58,19 +52,16 @@ class Supervisor:
         """Supervise until cancelled."""
         await poll(self._check_routes, TICK_SECONDS)
 
-    def obstacles(self) -> Sequence[str]:
-        """Name the topics that are on a broker which this process lacks. Any thread may call this."""
+    def moved_topics(self) -> Sequence[str]:
+        """Return the topics that are on a broker which this process lacks."""
         watcher = self._session.watchers[0]
         if watcher.role is not Role.ONLY or watcher.snapshot is None:
             return []
 
         closed = [topic for topic, entry in watcher.snapshot.routes.items() if entry.value.phase == Phase.CLOSED]
-        return [MOVED.format(topic) for topic in sorted(closed) if topic in self._session.usage.topics]
+        return [topic for topic in sorted(closed) if topic in self._session.usage.topics]
 
     async def _check_routes(self) -> float | None:
-        if self._admission is not None:
-            self._admission.update()
-
         delay = None
         for watcher in self._session.watchers:
             routes = {} if watcher.snapshot is None or watcher.error is not None else watcher.snapshot.routes

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from reliamq.deployment.registry.entries import Leader, Registration
@@ -40,7 +40,7 @@ class Usage:
         topics: The topics that it declares or has published, except external ones.
         roles: How many times it runs a `worker` and a `relay`.
         groups: How many of its workers run each (topic, group).
-        held_groups: A live view of the groups that must not start yet.
+        is_held: Returns whether one of those groups must not start yet.
         handled_types: The message types of each group.
         schedules: The function of each schedule, by topic and group.
         key_fields: The fields that its keys use, by topic and message type.
@@ -53,7 +53,7 @@ class Usage:
         self.topics: set[str] = set()
         self.roles = Counter[str]()
         self.groups = Counter[tuple[str, str]]()
-        self.held_groups: Collection[tuple[str, str]] = ()
+        self.is_held: Callable[[tuple[str, str]], bool] = lambda group: False
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
         self.schedules: dict[tuple[str, str], str] = {}
         self.key_fields: dict[str, Mapping[str, tuple[str, ...]]] = {}
@@ -145,7 +145,7 @@ class Heartbeat:
     async def _describe(self, snapshot: Snapshot) -> Registration:
         service = await self._service.get()
         topics = tuple(sorted(self._usage.topics))
-        groups = tuple(sorted(group for group in +self._usage.groups if group not in self._usage.held_groups))
+        groups = tuple(sorted(group for group in +self._usage.groups if not self._usage.is_held(group)))
         partner = "" if self._partner is None else self._partner.identity
         usage = self._usage
         types = usage.handled_types

@@ -119,6 +119,19 @@ class Session:
         finally:
             del _shared_watchers[block]
 
+    @contextmanager
+    def observed_by(self, observer: Callable[[], None]) -> Iterator[None]:
+        """Call a function now, and after each read of the metadata during the block."""
+        observer()
+        for watcher in self.watchers:
+            watcher.observers.append(observer)
+
+        try:
+            yield
+        finally:
+            for watcher in self.watchers:
+                watcher.observers.remove(observer)
+
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work, name="reliamq metadata", context=self._context.copy())
         keep_until_it_ends(task)

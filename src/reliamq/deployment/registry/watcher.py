@@ -67,6 +67,7 @@ class Watcher:
         snapshot: The latest snapshot, or None before the first read has succeeded.
         error: The error of the latest read, or None.
         identity: The broker's identity as `read_identity` last returned it, or an empty string.
+        observers: Each is called soon after every read, whether it succeeds or fails.
     """
 
     def __init__(self, backend: Backend, role: Role, environment: str | None = None) -> None:
@@ -76,6 +77,7 @@ class Watcher:
         self.snapshot: Snapshot | None = None
         self.error: Exception | None = None
         self.identity = ""
+        self.observers: list[Callable[[], None]] = []
         self._requests = asyncio.Queue[_Request]()
         self._fail_open_until = -math.inf
         self._readable_since = -math.inf
@@ -145,6 +147,12 @@ class Watcher:
             elif isinstance(error, ConfigurationError):
                 self._fail_open(error)
             raise
+        finally:
+            self._notify_observers()
+
+    def _notify_observers(self) -> None:
+        for observer in self.observers:  # not directly, so that an observer's error cannot fail a read
+            asyncio.get_running_loop().call_soon(observer)
 
     async def write(self, name: str, entry: Registration | Route | Leader | ScheduleOwner, revision: int) -> bool:
         """Store an entry if it still has this revision, and return whether it had. Raises its errors."""
@@ -264,6 +272,7 @@ class Watcher:
             self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))
         elif await self._responds() and (error := await self.try_refresh()) is not None and await self._responds():
             self._fail_open(error)
+            self._notify_observers()
         else:
             self._fail_open_until = -math.inf
         return error is None

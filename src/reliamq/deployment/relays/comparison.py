@@ -14,8 +14,9 @@ from reliamq.deployment.relays.rules import Conflict, find_conflicts, is_valid
 from reliamq.deployment.relays.storage import read_relays
 from reliamq.extensions import AppContext
 from reliamq.group_catalog.observation import identify
-from reliamq.parts._finding_codes import Code, with_code
+from reliamq.parts._finding_codes import with_code
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.waits import Reason
 from reliamq.settings import masked
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, Finding, KeepsMetadata, ReliamqError, Severity
@@ -90,7 +91,7 @@ class Comparison:
             fix,
             problem="its database belongs to another environment",
         )
-        return with_code(finding, Code.FOREIGN_DATABASE)
+        return with_code(finding, Reason.UNRELATED_BROKER)
 
     async def _identify(self, member: Backend) -> None:
         try:

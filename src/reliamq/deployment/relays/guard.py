@@ -21,6 +21,7 @@ from reliamq.maintenance import Job, JobRun
 from reliamq.outbox.admission import NotAdmitted
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.waits import Reason
 from reliamq.spi import ReliamqError
 from reliamq.stores import Databases
 
@@ -32,7 +33,6 @@ RENEWAL_SECONDS = LIVE_SECONDS / 3
 WAITING_SECONDS = 2.0
 TIMEOUT_SECONDS = 20.0
 REMINDER_SECONDS = 600.0
-UNRELATED = "the database's production relays use another broker; correct the setting database or broker"
 
 
 class RelayGuard:
@@ -61,7 +61,7 @@ class RelayGuard:
                     await self._check_now()
 
         if self._is_waiting:
-            raise NotAdmitted(UNRELATED)
+            raise NotAdmitted(Reason.UNRELATED_BROKER)
         return self._keep
 
     def job(self) -> Job:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
@@ -39,7 +39,7 @@ STARTUP_TIMEOUT_SECONDS = 3.0
 
 
 class StateMonitor:
-    """The deployment state of an application with a database, during one `async with app`.
+    """The deployment state of an application with a database, from its startup until it closes.
 
     Attributes:
         recorder: Reads and writes the deployment state.
@@ -92,6 +92,22 @@ class StateMonitor:
                 await self._report()
         except Exception as error:  # the job tries again, and reports a failure
             logger.debug("cannot check yet what earlier deployments have left: %s", summarize_error(error))
+
+    async def start_with_remembered_topics(self) -> Sequence[ConfiguredBroker]:
+        """Do what `start` does for a relay without topics, which sends whatever the outbox has. Return its brokers."""
+        await self.recorder.load()
+        brokers = self._layout.brokers
+        if not self._layout.specs:
+            brokers = [self.recorder.with_remembered_topics(broker) for broker in brokers]
+
+        for broker in brokers:
+            try:
+                await self.add_broker(broker)
+            except BrokerUnavailable as error:  # the first batch fails too, and the next one checks again
+                logger.debug("cannot declare the remembered groups: %s", error)
+
+        await self.start()
+        return brokers
 
     async def check_tables(self, *, is_worker: bool) -> None:
         """See `refuse_new_tables`. Call this before the application or the worker is recorded."""

@@ -19,6 +19,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.waits import Effect
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.stores.lock_table.checkpoint_state import DatabaseState
 from reliamq.telemetry.health import ComponentHealth
@@ -175,7 +176,7 @@ class CheckpointMonitor:
         self._checked_at = started
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
         unwatched = set(self._groups) - self._written_by_others(since=self._read_all_at)
-        suspended = {group for group, component in self._components.items() if component.suspension is not None}
+        suspended = {group for group, health in self._components.items() if health.waits.effect >= Effect.UNSUBSCRIBE}
         due -= suspended  # a command has deleted their checkpoints
         unwatched -= suspended
         groups = sorted(due | unwatched if reads_all else due)

@@ -10,7 +10,7 @@ from math import inf
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.brokers import Brokers
+from reliamq.brokers import BrokerConnections, brokers_of
 from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.database import lacks_table
 from reliamq.extensions import WorkerContext
@@ -52,7 +52,11 @@ class GroupRecorder:
     """
 
     def __init__(
-        self, groups: GroupDescriptions, handlers: Sequence[Handler], brokers: Brokers, worker: WorkerContext | None
+        self,
+        groups: GroupDescriptions,
+        handlers: Sequence[Handler],
+        brokers: BrokerConnections,
+        worker: WorkerContext | None,
     ) -> None:
         self._groups = groups
         self._handlers = handlers
@@ -104,7 +108,7 @@ class GroupRecorder:
 
     async def discover(self, topics: Collection[str], run: JobRun) -> None:
         """List the groups of these topics, so that `record` includes those of other services."""
-        listings = await list_groups(self._brokers, topics)
+        listings = await list_groups(brokers_of(self._brokers.backend), topics)
         keys = [(topic, name) for topic, listing in listings.items() for name in listing.names]
         self._discovered = [discovered_group(*key) for key in keys if key not in self._groups]
 

@@ -17,6 +17,7 @@ from reliamq.outbox.sequence.dialects import advance_sequence, block_producers
 from reliamq.outbox.sequence.high_watermark import MAX_LAG, HighWatermark, allowed_lag
 from reliamq.outbox.sequence.state import read_state
 from reliamq.outbox.table import OutboxTables
+from reliamq.runtime.waits import Reason
 from reliamq.spi import OutboxRow
 
 __all__ = ["SequenceCheck"]
@@ -92,7 +93,7 @@ class SequenceCheck:
             try:
                 await connection.run_sync(require_restored, self._tables.message)
             except RestoreInProgress as error:  # a dump sets its sequences after it has filled the tables
-                raise NotAdmitted(str(error)) from error
+                raise NotAdmitted(Reason.RESTORE_UNFINISHED, str(error)) from error
 
             await block_producers(connection, self._tables)
             state = await read()

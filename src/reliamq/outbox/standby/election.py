@@ -25,6 +25,7 @@ from reliamq.runtime.backoff import with_jitter
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.runtime.waits import Reason
 from reliamq.settings import TableSettings
 from reliamq.telemetry.health import ComponentHealth
 
@@ -114,7 +115,7 @@ class _Election:
                 logger.info("the relay of this process is active")
                 return
 
-            self._health.problem = "it waits for the database" if free is None else None
+            self._health.waits.replace(Reason.RELAY_OUTAGE if free is None else Reason.RELAY_STANDBY)
             if free == 0 and not is_announced:
                 is_announced = True
                 logger.info("the relay of this process is on standby, because %d others are active", ACTIVE_RELAYS)
@@ -128,7 +129,7 @@ class _Election:
         while self.is_possible:
             await asyncio.sleep(ROUND_SECONDS)
             now = time.monotonic()
-            failed_at = self._health.failed_at if self._health.problem is None else now
+            failed_at = self._health.failed_at if self._health.waits.is_working else now
             is_recent = failed_at > max(started_at, now - FAILING_SECONDS)
             failing_since = min(failing_since, failed_at) if is_recent else inf
             is_failing = failed_at - failing_since >= TOLERATED_ROUNDS * ROUND_SECONDS

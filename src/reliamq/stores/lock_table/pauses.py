@@ -12,7 +12,6 @@ from sqlalchemy import Executable, Table, delete, literal, select
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.consuming.pause_state import Paused
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.urls import shown
 from reliamq.outbox.autocommit import reader_of
@@ -20,6 +19,7 @@ from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.access import LockTable
 from reliamq.stores.lock_table.environment import DatabaseMark
+from reliamq.stores.paused import Paused
 
 __all__ = ["SqlPauses"]
 

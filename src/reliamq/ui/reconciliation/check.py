@@ -88,7 +88,7 @@ async def reconciling(app: Reliamq, on_progress: Callable[[str], None]) -> Async
         on_progress(text)
 
     with anyio.move_on_after(STALL_SECONDS) as scope:
-        await Internals(app).load_schedule_topics()
+        await Internals(app).prepare_query()
         async with open_reconciler(Internals(app).history.snapshot()) as reconciler:
             reconciler.on_progress = report_progress
             yield reconciler
@@ -99,7 +99,7 @@ async def reconciling(app: Reliamq, on_progress: Callable[[str], None]) -> Async
 
 async def check_environment(app: Reliamq) -> None:
     """Raise ConfigurationError if a server belongs to another environment."""
-    await with_timeout(Internals(app).environment.check_change())
+    await with_timeout(Internals(app).prepare_change())
 
 
 async def check_all(app: Reliamq, on_progress: Callable[[str], None]) -> CheckResult:

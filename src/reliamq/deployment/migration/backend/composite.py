@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, cast
 
 from reliamq.brokers.composite import MEMBER_LABELS, CompositeBackend, Source
+from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.multi import common_capabilities
 from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.subscription import open_deferred_subscription
@@ -119,6 +120,8 @@ class MigratingBackend(CompositeBackend):
 
     async def _verify(self, index: int) -> None:
         broker = self.brokers[index]
+        await require_checked(broker.backend)
+
         required = required_durability(broker.backend, self._settings)
         accepted = self._settings.accepted_findings
         await verify_durability(

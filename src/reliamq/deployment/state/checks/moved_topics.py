@@ -8,7 +8,8 @@ from reliamq.deployment.migration.moved import describe_settings
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import Layout
-from reliamq.parts._finding_codes import Code, with_code
+from reliamq.parts._finding_codes import with_code
+from reliamq.runtime.waits import Reason
 from reliamq.spi import Finding, Severity
 
 __all__ = ["find_moved_topics"]
@@ -34,5 +35,5 @@ async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
                 finding = Finding(
                     Severity.RISKS, subject, "its broker", successor, backend.url, WHY, fix, problem=problem
                 )
-                findings.append(with_code(finding, Code.MOVED_TOPIC, spec.name))
+                findings.append(with_code(finding, Reason.TOPIC_MOVED, spec.name))
     return findings

@@ -15,6 +15,7 @@ from reliamq.group_catalog import suspensions
 from reliamq.group_catalog.retirements import retirements_in
 from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.waits import Reason
 from reliamq.spi import ConfigurationError, Finding, ReliamqError, Severity
 from reliamq.stores.pauses import Paused
 
@@ -37,7 +38,8 @@ async def find_retired_groups(layout: Layout, paused: Mapping[str, Paused]) -> S
             if (topic, group) in layout.handled:
                 paused_by = paused[group].by if group in paused else None
                 if found := suspensions.find_suspension(entries, (topic, group), layout.handled, paused_by):
-                    findings.append(with_code(_describe_suspension(subject, found), Code.SUSPENDED_GROUP, topic, group))
+                    finding = _describe_suspension(subject, found)
+                    findings.append(with_code(finding, Reason.GROUP_SUSPENDED, topic, group))
             elif retirement := retirements_in(entries, topic).get(group):
                 finding = _describe_declaration(subject, retirement.successor)
                 findings.append(with_code(finding, Code.RETIRED_GROUP, topic, group))

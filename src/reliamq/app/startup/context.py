@@ -1,0 +1,221 @@
+"""What the steps of one startup share, and the steps that belong to no feature."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Collection
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+
+import anyio
+
+from reliamq.app.base import ApplicationBase, databases_of
+from reliamq.app.relay import RelayRunner
+from reliamq.app.startup.roles import Role
+from reliamq.app.transactions import Sessions
+from reliamq.app.worker import Worker
+from reliamq.brokers import BrokerConnections, TopicPublisher, brokers_of
+from reliamq.brokers.verification import required_durability, verify_durability
+from reliamq.deployment.state.startup import StateStartup
+from reliamq.monitoring import HealthMonitor
+from reliamq.parts._acceptance import log_finding
+from reliamq.runtime.waits import Reason
+from reliamq.settings.audit import audit_variables
+from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import Backend, DistributedLock
+from reliamq.stores import Databases, OutboxOpener
+from reliamq.stores.leases import open_locks
+from reliamq.telemetry import otel
+from reliamq.telemetry.health import ComponentHealth
+from reliamq.telemetry.logs import enable_loggers
+
+__all__ = ["APPLICATION_LABEL", "Startup", "StartupStopped"]
+
+logger = logging.getLogger("reliamq")
+
+APPLICATION_LABEL = "the application"
+
+
+class StartupStopped(Exception):
+    """A worker or a relay was told to stop while it waited for a server."""
+
+
+class Startup:
+    """One run of the startup sequence.
+
+    Args:
+        app: The application.
+        monitor: Its health.
+        role: The entry point.
+        stop: Ends a worker or a relay.
+        outer: The startup of the open application, for an inner worker or relay.
+        groups: See `reliamq.Reliamq.run_worker`.
+        topics: See `reliamq.Reliamq.run_worker`.
+        open_outbox: Opens the outbox of a relay.
+
+    Attributes:
+        stack: Closes what the steps have opened, when the entry point ends.
+        temporary: Closes what only the steps need, after the last one.
+        health: Has the current step, and later the waits of the whole worker or relay.
+        state: The deployment state.
+    """
+
+    # Each is set by a step
+    databases: Databases
+    brokers: BrokerConnections
+    publisher: TopicPublisher
+    worker: Worker
+    relay: RelayRunner
+
+    def __init__(
+        self,
+        app: ApplicationBase,
+        monitor: HealthMonitor,
+        role: Role,
+        stop: anyio.Event | None = None,
+        *,
+        outer: Startup | None = None,
+        groups: Collection[str] = (),
+        topics: Collection[str] = (),
+        open_outbox: OutboxOpener | None = None,
+    ) -> None:
+        self.app = app
+        self.features = app._features
+        self.monitor = monitor
+        self.role = role
+        self.stop = stop or anyio.Event()
+        self.stack = AsyncExitStack()
+        self.temporary = AsyncExitStack()
+        self.health = ComponentHealth(_label_of(role, [*groups, *topics]), reason=Reason.STARTUP_STEP)
+
+        self.state: StateStartup = StateStartup(self.features.context) if outer is None else outer.state
+        if outer is not None:
+            self.brokers = outer.brokers
+
+        self._groups = groups
+        self._topics = topics
+        self._open_outbox = open_outbox
+
+    # --- without a connection --------------------------------------------------------------------------------------
+
+    def check_handlers(self) -> None:
+        app = self.app
+        app._derive_settings()  # the program may have assigned others
+        app._create_guards(app._registry.all_handlers(), databases_of(app)).check()
+
+    def check_settings(self) -> None:
+        for extension in self.features.extensions:
+            extension.check_settings(self.app.settings)
+
+    def open_lifespan(self) -> AbstractAsyncContextManager[object]:
+        return self.app._lifespan()
+
+    def start_telemetry(self) -> None:
+        enable_loggers()
+        otel.find_metrics()
+        for finding in audit_variables(self.app.settings):
+            log_finding(logger, logging.WARNING, finding, self.app.settings.accepted_findings)
+
+    async def open_serializers(self) -> None:
+        # Not `app.topics`: the Django admin's application lists another one's topics, and must not open them
+        for topic in list(self.app._registry.topics.values()):
+            await self.stack.enter_async_context(topic.codec.opened())
+        if not self.app._is_relay_only:
+            await self.app._load_schema_ids()
+
+    async def open_transactions(self) -> None:
+        self.app._sessions = await self.stack.enter_async_context(aclosing(Sessions(databases_of(self.app))))
+        if self.app.settings.database is not None:
+            from reliamq.outbox.wakeup import close_senders  # it loads SQLAlchemy
+
+            self.stack.callback(close_senders, self.app.settings.database)
+
+    async def share_connections(self) -> None:
+        """Let the following steps use the same connections to the database."""
+        self.databases = await self.temporary.enter_async_context(self.app._maintenance.databases())
+
+    # --- brokers ---------------------------------------------------------------------------------------------------
+
+    async def choose_schedule_topics(self) -> None:
+        must_open_soon = self.app._is_broker_optional or bool(self.app.settings.brokers)
+        await self.features.schedule_owners.choose_topics(is_urgent=must_open_soon and self.role is Role.APPLICATION)
+
+    async def audit_brokers(self) -> None:
+        """Declare the topics and audit the brokers (S3). One that may be down is audited before its first use."""
+        app = self.app
+        app.specs()  # a broker that does not support a topic is refused without waiting for it
+
+        is_application = self.role is Role.APPLICATION
+        optional = is_application and app._is_broker_optional
+        self.brokers = BrokerConnections(self.stack, app.backend, app.settings, self._audit_broker, optional=optional)
+        await (self.brokers.audit_required_broker() if is_application else self.brokers.audit_without_publishing())
+
+    async def _audit_broker(self, name: str, backend: Backend) -> None:
+        settings = self.app.settings
+        _, specs = brokers_of(self.app.backend).split(self.app.specs())[name or None]
+
+        async with self.declaring(name, backend):
+            await verify_durability(
+                backend,
+                specs,
+                required_durability(backend, settings),
+                accepted=settings.accepted_findings,
+                label=f"broker '{name}'" if name else None,
+                must_declare=self.role is Role.APPLICATION,
+            )
+
+    @asynccontextmanager
+    async def declaring(self, name: str | None, backend: Backend) -> AsyncIterator[None]:
+        """Surround each attempt to declare the topics of a broker, which has no name if it is the only one."""
+        await self.features.environment.guard.check_broker(backend)
+        await self.features.environment.guard.check_database_if_up()  # its recorded groups are declared too
+        async with self.state.declaring(name or DEFAULT_BROKER):
+            yield
+
+    async def wait_for_broker(self) -> None:
+        if self.brokers.is_pending:
+            async with self.monitor.running([], self.stop):  # so that the gauges show the outage
+                if not await self.brokers.wait_until_connected(self.stop):
+                    raise StartupStopped
+
+    async def open_locks(self) -> None:
+        @asynccontextmanager
+        async def connect() -> AsyncIterator[DistributedLock | None]:
+            async with open_locks(self.app.settings) as locks:
+                await self.features.environment.guard.check_leases()
+                yield locks
+
+        self.app._locks = await self.brokers.open_locks(connect)
+
+    async def open_publisher(self) -> None:
+        self.publisher = await self.brokers.open_publisher(self.app.topics.values(), self.app._open_publisher)
+        for extension in self.features.extensions:
+            self.publisher = await self.stack.enter_async_context(extension.wrap_publisher(self.publisher))
+
+    # --- features that an application may lack ---------------------------------------------------------------------
+
+    async def record_groups(self) -> None:
+        await self.features.history.record_groups(self.brokers, self.databases)
+
+    async def check_saga_tables(self) -> None:
+        if self.features.saga_extension is not None:
+            await self.features.saga_extension.check_tables(self.databases)
+
+    async def check_packet_limit(self) -> None:
+        if self.features.claim_checks is not None:
+            await self.features.claim_checks.check_packet_limit(self.databases)
+
+    # --- the worker and the relay ----------------------------------------------------------------------------------
+
+    def create_worker(self) -> None:
+        selection = self.app._registry.select(self._groups, self._topics)
+        self.worker = Worker(self.app, selection, self.brokers.backend, self.monitor, self.stack, self.stop)
+
+    async def open_relay(self) -> None:
+        self.relay = RelayRunner(self.app, self.brokers.backend, self.state, self.monitor, self.stack, self.stop)
+        await self.relay.open(self._open_outbox)
+
+
+def _label_of(role: Role, selection: Collection[str]) -> str:
+    if role in Role.WORKER:
+        return f"the worker of {', '.join(selection)}" if selection else "the worker"
+    return "the relay" if role in Role.RELAY else APPLICATION_LABEL
