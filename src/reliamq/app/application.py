@@ -22,12 +22,15 @@ import anyio
 
 from reliamq.app.base import databases_of, sessions_of
 from reliamq.app.connect_hooks import connection_class_of_hook
+from reliamq.app.entry_point import Role
 from reliamq.app.environment import Environment
 from reliamq.app.features import Features
 from reliamq.app.lifecycle import Lifecycle
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
-from reliamq.app.startup import Role, Startup, run_steps
+from reliamq.app.relay import RelayRunner
+from reliamq.app.startup import run_steps
+from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
 from reliamq.deployment.state.checks.retired_groups import check_resume
@@ -278,12 +281,10 @@ class Reliamq(Lifecycle):
             async with self.outbox_store() as configured:
                 yield WithoutCleaning(configured)
 
-        outer = self._outer_startup
-        role = Role.STANDALONE_RELAY if outer is None else Role.INNER_RELAY
-        startup = Startup(self, self._health, role, stop, outer=outer, open_outbox=open_outbox)
-        async with startup.stack:
-            if await run_steps(startup):
-                await startup.relay.run(may_stand_by=self._may_stand_by and store is None)
+        relay = RelayRunner(self, stop, self._outer_entry, open_outbox)
+        async with relay.stack:
+            if await run_steps(relay):
+                await relay.run(may_stand_by=self._may_stand_by and store is None)
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
@@ -340,14 +341,12 @@ class Reliamq(Lifecycle):
             await stop.wait()
             return
 
-        outer = self._outer_startup
-        role = Role.STANDALONE_WORKER if outer is None else Role.INNER_WORKER
-        startup = Startup(self, self._health, role, stop, outer=outer, groups=groups, topics=topics)
+        worker = Worker(self, stop, self._outer_entry, groups, topics)
         self._running_workers += 1
         try:
-            async with startup.stack:
-                if await run_steps(startup):
-                    await startup.worker.consume()
+            async with worker.stack:
+                if await run_steps(worker):
+                    await worker.consume()
         finally:
             self._running_workers -= 1
 

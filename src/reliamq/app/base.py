@@ -28,7 +28,7 @@ from reliamq.extensions import AppContext
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.maintenance import MaintenanceRunner
-from reliamq.monitoring import metrics_listener, observe_publisher
+from reliamq.monitoring import HealthMonitor, metrics_listener, observe_publisher
 from reliamq.runtime.sharing import KeepAlive
 from reliamq.runtime.threads import executor_of_test
 from reliamq.settings import Settings
@@ -62,6 +62,7 @@ __all__ = ["ApplicationBase", "broker_optional", "databases_of", "sessions_of"]
 class ApplicationBase(Declarations):
     """What the startup steps of a `reliamq.Reliamq` work on. See that class for the arguments."""
 
+    _health: HealthMonitor
     _custom_guard_has_inbox = False
     """Whether the guard that `transactions=` opens is known to write to `reliamq_processed`, as Django's does."""
 

@@ -16,7 +16,7 @@ from reliamq.deployment.environment.extension import EnvironmentExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.extension import RegistryExtension
-from reliamq.deployment.relays.extension import RelayExtension
+from reliamq.deployment.relays.protection import OutboxProtection
 from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
@@ -55,7 +55,7 @@ class Features:
         schedules: The extension for schedules.
         schedule_owners: Chooses their topics.
         history: The extension for message history and reconciliation.
-        relays: The extension that protects the outbox from relays with other settings.
+        relays: Protects the outbox from relays with other settings.
         registry: The extension that registers the process on its brokers.
         declarations: The extension that compares those registrations.
         migration: The extension that follows the routes of topics.
@@ -72,7 +72,7 @@ class Features:
         self.environment = EnvironmentExtension(app)
         self.schedules = ScheduleExtension(app, schedules)
         self.schedule_owners = ScheduleOwners(app, schedules, self.schedules.move)
-        self.relays = RelayExtension(app)
+        self.relays = OutboxProtection(app)
         self.history = HistoryExtension(replace(app, opened=self.relays.opened_for_resending))
         self.registry = RegistryExtension(app)
         self.declarations = DeclarationsExtension(app, self.registry.sessions, schedules)
@@ -81,7 +81,6 @@ class Features:
         self.add(self.environment)
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))
-        self.add(self.relays)
         self.add(self.history)
         self.add(self.registry)
         self.add(self.declarations)

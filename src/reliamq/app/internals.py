@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 from reliamq.app.application import Reliamq
+from reliamq.app.entry_point import EntryPoint, Role
 from reliamq.app.environment import OnDemand
-from reliamq.app.startup import Role, Startup
 from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
@@ -168,7 +168,7 @@ class Internals:
         app = self._app
         async with (
             app._open_publisher(app.backend) as publisher,
-            cast("Startup", app._startup).state.restoring_groups(publisher) as restoring,
+            cast("EntryPoint", app._entry).state.restoring_groups(publisher) as restoring,
             app._features.wrap_relay_publisher(restoring, waits=True) as wrapped,
         ):
             yield wrapped

@@ -1,4 +1,4 @@
-"""Opens and closes an application. Each entry point runs the steps in `reliamq.app.startup.steps`.
+"""Opens and closes an application. Each entry point runs the steps in `reliamq.app.startup`.
 
 `async with app` connects to the broker, declares the topics, audits the broker and opens the publisher. A broker
 without the required durability is rejected before it receives a message (S3). Leaving the block closes everything.
@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import Self
 
 from reliamq.app.base import ApplicationBase
-from reliamq.app.startup import Role, Startup, run_steps
+from reliamq.app.entry_point import EntryPoint, Role
+from reliamq.app.startup import run_steps
 from reliamq.brokers import brokers_of
-from reliamq.monitoring import HealthMonitor
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.spi import Finding
 
@@ -24,8 +24,7 @@ __all__ = ["Lifecycle"]
 class Lifecycle(ApplicationBase):
     """Opens and closes a `reliamq.Reliamq`."""
 
-    _health: HealthMonitor
-    _startup: Startup | None = None  # set while the application is open
+    _entry: EntryPoint | None = None  # set while the application is open
 
     async def __aenter__(self) -> Self:
         """Connect, declare the topics, audit the broker, create missing tables and open the publisher.
@@ -45,13 +44,13 @@ class Lifecycle(ApplicationBase):
 
         self._require_closed()
         self._stack = AsyncExitStack()  # prevents a concurrent open
-        startup = Startup(self, self._health, Role.APPLICATION)
+        entry = EntryPoint(self, Role.APPLICATION)
         try:
-            async with startup.stack:
-                await run_steps(startup)
-                self._publisher = startup.publisher
-                self._startup = startup
-                self._stack = startup.stack.pop_all()
+            async with entry.stack:
+                await run_steps(entry)
+                self._publisher = entry.publisher
+                self._entry = entry
+                self._stack = entry.stack.pop_all()
         except BaseException:
             self._mark_closed()
             raise
@@ -78,7 +77,7 @@ class Lifecycle(ApplicationBase):
 
     def _mark_closed(self) -> None:
         self._stack = None
-        self._startup = None
+        self._entry = None
         self._publisher = None
         self._locks = None
         self._sessions = None
@@ -87,24 +86,24 @@ class Lifecycle(ApplicationBase):
         return nullcontext() if self.is_open else self
 
     @property
-    def _outer_startup(self) -> Startup | None:
-        """The startup whose checks a worker or a relay need not repeat, if there is one."""
-        return None if self._features.environment.has_refused else self._startup
+    def _outer_entry(self) -> EntryPoint | None:
+        """The open application, unless a worker or a relay must repeat its checks."""
+        return None if self._features.environment.has_refused else self._entry
 
     async def _prepare(self, role: Role) -> None:
         """Run the steps of an entry point that leaves nothing open."""
-        await run_steps(Startup(self, self._health, role))
+        await run_steps(EntryPoint(self, role))
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
-        startup = self._startup or Startup(self, self._health, Role.DECLARATION)
+        entry = self._entry or EntryPoint(self, Role.DECLARATION)
         if not self.is_open:
-            await run_steps(startup)
+            await run_steps(entry)
 
         specs = self.specs()
         async with AsyncExitStack() as stack:
             for name, (backend, _) in brokers_of(self.backend).split(specs).items():
-                await stack.enter_async_context(startup.declaring(name, backend))
+                await stack.enter_async_context(entry.declaring(name, backend))
 
             async with self.backend.storage() as storage:
                 return apply_acceptance(await storage.declare(specs), self.settings.accepted_findings)

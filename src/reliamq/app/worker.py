@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import cast
@@ -13,8 +13,8 @@ import anyio
 
 from reliamq.app.base import ApplicationBase, databases_of
 from reliamq.app.deferred_writes import DeferredWrites
+from reliamq.app.entry_point import EntryPoint, Role
 from reliamq.app.limiters import Limiters
-from reliamq.app.registry import Registry
 from reliamq.app.session_setup import with_contexts
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, Source
@@ -22,7 +22,6 @@ from reliamq.consuming import Consumer, Pipeline
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
-from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.restarts import RestartingConsumers
 from reliamq.durability.recent_losses import RecentLosses
 from reliamq.durability.worker import monitoring_checkpoints
@@ -30,12 +29,11 @@ from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
     DatabaseMonitor,
-    HealthMonitor,
     attempt_callback,
     observe_dead_letters,
     observe_subscription,
 )
-from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
+from reliamq.spi import Backend, DeadLetters, Subscription, return_topic
 from reliamq.stores.pauses import polling_pauses
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
@@ -74,54 +72,38 @@ class _Feed:
         return self.key[1]
 
 
-class Worker:
-    """Handles messages until `stop` is set, after `reliamq.app.startup.steps` has opened its parts.
-
-    Args:
-        app: The application.
-        selection: The handlers to run.
-        backend: The application's audited backend.
-        monitor: Its health.
-        stack: Closes what the steps open.
-        stop: Ends the worker.
-
-    Attributes:
-        databases: The worker's databases.
-        context: The worker as the features see it.
-    """
-
-    # Each is set by a step
-    _providers: Mapping[type, object]
-    _open_guards: Mapping[str, EffectGuard]
-    _rate_limits: RateLimitStore | None
+class Worker(EntryPoint):
+    """One call of `reliamq.Reliamq.run_worker`. Its startup steps are listed in `reliamq.app.startup`."""
 
     def __init__(
         self,
         app: ApplicationBase,
-        selection: Registry,
-        backend: Backend,
-        monitor: HealthMonitor,
-        stack: AsyncExitStack,
         stop: anyio.Event,
+        outer: EntryPoint | None,
+        groups: Collection[str],
+        topics: Collection[str],
     ) -> None:
+        label = f"the worker of {', '.join([*groups, *topics])}" if groups or topics else "the worker"
+        super().__init__(app, Role.STANDALONE_WORKER if outer is None else Role.INNER_WORKER, label, stop, outer)
+        self._select = partial(app._registry.select, groups, topics)
+
+    # --- startup steps ---------------------------------------------------------------------------------------------
+
+    def select_handlers(self) -> None:
+        """Create the parts of the worker, without connecting. The topics of the schedules are known by now."""
+        app = self.app
         self._settings = app.settings
         self._environment = app._environment
-        self._registry = app._environment.registry_for_worker(selection)
+        self._registry = app._environment.registry_for_worker(self._select())
         self._registry.handlers = with_contexts(self._registry.handlers, app._session_factories)
-        self._backend = with_external_topics(backend, self._registry.topics.values())
+        self._backend = with_external_topics(self.brokers.backend, self._registry.topics.values())
         self._brokers = brokers_of(self._backend)
-        self._extensions = app._features.extensions
-        self._maintenance = app._maintenance
-        self._reporters = app._loss_reporters
-        self._monitor = monitor
-        self._stack = stack
-        self._stop = stop
 
         self.databases = databases_of(app)
         self._guards = app._create_guards(self._registry.all_handlers(), self.databases)
         self._limiters = Limiters(self._guards)
-        self._consumers = RestartingConsumers(stop)
-        self._listeners = app._features.listeners()
+        self._consumers = RestartingConsumers(self.stop)
+        self._listeners = self.features.listeners()
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
@@ -137,57 +119,56 @@ class Worker:
             databases=self.databases,
             groups=self._registry.handlers.keys(),
             add_listener=self._listeners.append,
-            losses=RecentLosses(self.databases, self._reporters),
+            losses=RecentLosses(self.databases, self.app._loss_reporters),
             resubscribe=self._consumers.restart,
             health_of=lambda key: [feed.health for feed in feeds.get(key, ())],
             peers={},
         )
 
-    # --- startup steps ---------------------------------------------------------------------------------------------
-
     async def open_providers(self) -> None:
         """Open the provided values, which may block for a while. From then on, a blocked event loop fails liveness."""
-        self._providers = await self._stack.enter_async_context(self._registry.open_providers())
-        await self._stack.enter_async_context(self._monitor.running([feed.health for feed in self._feeds], self._stop))
+        self._providers = await self.stack.enter_async_context(self._registry.open_providers())
+        components = [feed.health for feed in self._feeds]
+        await self.stack.enter_async_context(self.app._health.running(components, self.stop))
 
     async def open_topics(self) -> None:
         """Start the codecs of the consumed topics, and open their resources unless the application already has."""
         for name in dict.fromkeys(name for name, _ in self._registry.handlers):
             topic = self._registry.topics[name]
-            await topic.codec.start_consuming(self._settings.start_deadline.total_seconds(), self._stop)
-            await self._stack.enter_async_context(topic.codec.opened())
+            await topic.codec.start_consuming(self._settings.start_deadline.total_seconds(), self.stop)
+            await self.stack.enter_async_context(topic.codec.opened())
 
     async def open_databases(self) -> None:
-        await self._stack.enter_async_context(self.databases)
+        await self.stack.enter_async_context(self.databases)
         await self.databases.start_refreshing()
         await self.databases.share_main_engine()
-        await self._stack.enter_async_context(self._maintenance.connected(self._brokers))
+        await self.stack.enter_async_context(self.app._maintenance.connected(self._brokers))
 
         await self._start_polling_pauses()
         await self._start_notifying()
 
     async def start_features(self) -> None:
-        for extension in self._extensions:
-            await self._stack.enter_async_context(extension.running(self.context))
+        for extension in self.features.extensions:
+            await self.stack.enter_async_context(extension.running(self.context))
 
     def start_jobs(self) -> AbstractAsyncContextManager[None]:
-        jobs = [job for extension in self._extensions for job in extension.worker_jobs(self.context)]
-        return self._maintenance.running(jobs)
+        jobs = [job for extension in self.features.extensions for job in extension.worker_jobs(self.context)]
+        return self.app._maintenance.running([*self.jobs, *jobs])
 
     async def open_guards(self) -> None:
         """Open the inbox, the leases and the rate limits, and keep the worker's statements out of later traces."""
-        opening = open_when_available(self._backend, partial(self._guards.open, self._maintenance), stop=self._stop)
-        self._open_guards = await self._stack.enter_async_context(opening)
-        self._stack.push_async_callback(self._limiters.aclose)
-        self._stack.enter_context(otel.quiet())
+        opening = open_when_available(self._backend, partial(self._guards.open, self.app._maintenance), stop=self.stop)
+        self._open_guards = await self.stack.enter_async_context(opening)
+        self.stack.push_async_callback(self._limiters.aclose)
+        self.stack.enter_context(otel.quiet())
 
         rate_limits = open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
-        self._rate_limits = await self._stack.enter_async_context(rate_limits)
+        self._rate_limits = await self.stack.enter_async_context(rate_limits)
 
     async def open_dead_letters(self) -> None:
         for identity, source in {id(feed.source): feed.source for feed in self._feeds}.items():
-            opening = open_when_available(self._backend, source.dead_letters, stop=self._stop)
-            dead_letters = await self._stack.enter_async_context(opening)
+            opening = open_when_available(self._backend, source.dead_letters, stop=self.stop)
+            dead_letters = await self.stack.enter_async_context(opening)
             self._dead_letters[identity] = observe_dead_letters(dead_letters, self._listeners)
 
     def monitoring_checkpoints(self) -> AbstractAsyncContextManager[None]:
@@ -200,7 +181,7 @@ class Worker:
             [(feed.member, (feed.topic, feed.group), feed.health) for feed in self._feeds],
             groups_with_inbox={(feed.topic, feed.group) for feed in with_inbox},
             transactions=self._open_guards.get("transaction"),
-            reporters=self._reporters,
+            reporters=self.app._loss_reporters,
             losses=self.context.losses,
         )
 
@@ -237,9 +218,9 @@ class Worker:
         monitor = self._database_monitor
         groups = {feed.group for feed in self._feeds}
         waits = {group: [feed.health.waits for feed in self._feeds if feed.group == group] for group in sorted(groups)}
-        await self._stack.enter_async_context(polling_pauses(self.databases, waits, monitor.record_response))
+        await self.stack.enter_async_context(polling_pauses(self.databases, waits, monitor.record_response))
         if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
-            await self._stack.enter_async_context(monitor.running(url))
+            await self.stack.enter_async_context(monitor.running(url))
 
     async def _start_notifying(self) -> None:
         """Announce the messages that handlers add on the shared connection, which the poll for pauses keeps open."""
@@ -254,12 +235,12 @@ class Worker:
         if not is_turned_off(settings.relay):
             engine = await self.databases.loop_engine("the outbox")
             forwarder = Forwarder(engine, url, settings.tables, is_required=settings.relay.listen, waits_for_jobs=False)
-            await self._stack.enter_async_context(forwarder.running())
+            await self.stack.enter_async_context(forwarder.running())
 
     @asynccontextmanager
     async def _open_subscription(self, feed: _Feed) -> AsyncIterator[Subscription]:
         subscribe = partial(feed.source.subscription, feed.topic, feed.group, lease=self._settings.worker.lease)
-        async with open_when_available(self._backend, subscribe, stop=self._stop) as subscription:
+        async with open_when_available(self._backend, subscribe, stop=self.stop) as subscription:
             yield observe_subscription(subscription, self._listeners)
 
     def _create_consumer(self, feed: _Feed) -> Consumer:

@@ -25,7 +25,7 @@ __all__ = ["Extension"]
 class Extension:
     """A feature that plugs into an application. Every hook is optional, and extensions are called in no fixed order.
 
-    A check that must pass before a process works is a step in `reliamq.app.startup.steps`.
+    A check that must pass before a process works is a step in `reliamq.app.startup`.
     """
 
     # --- declarations ----------------------------------------------------------------------------------------------

@@ -15,8 +15,8 @@ from sqlalchemy import make_url
 from starlette.applications import Starlette
 
 from reliamq import ConfigurationError, DurabilityError, Reliamq, sync
-from reliamq.app.startup import Role
-from reliamq.app.startup.steps import STEPS, Step
+from reliamq.app.entry_point import Role
+from reliamq.app.startup import STEPS, Step
 from reliamq.cli import relay as relay_command
 from reliamq.cli.runner import serve
 from reliamq.operations.environments.marking import mark_servers
@@ -133,12 +133,12 @@ class Hazards:
     async def new_check(self) -> Service:
         """One function and one line in the list are enough."""
 
-        def refuse(startup) -> None:
+        def refuse(entry) -> None:
             raise ConfigurationError("the new check has failed")
 
         await self._deploy(**BILLING)
         steps = [Step("new", Role.PROCESS, refuse), *STEPS]
-        self._request.getfixturevalue("monkeypatch").setattr("reliamq.app.startup.sequence.STEPS", steps)
+        self._request.getfixturevalue("monkeypatch").setattr("reliamq.app.startup.STEPS", steps)
         return Service(self._folder, **BILLING)
 
     async def short_inbox_window(self) -> Service:
@@ -254,7 +254,7 @@ NOT_CHECKS = {
     *("providers", "consumer-schemas", "databases", "features", "jobs", "inbox", "dead-letters", "checkpoints"),
     # They record, warn, or watch in the background
     *("telemetry", "schedule-topics", "keys", "group-records", "packet-limit", "worker-record", "handled-types"),
-    *("new-marks", "registration", "retired-groups", "routes"),
+    *("new-marks", "other-relays", "registration", "retired-groups", "routes"),
 }
 
 

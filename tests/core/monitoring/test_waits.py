@@ -12,7 +12,7 @@ import pytest
 
 import reliamq
 from reliamq import BrokerUnavailable, Reliamq
-from reliamq.app.startup.steps import STEPS
+from reliamq.app.startup import STEPS
 from reliamq.asgi import Monitor
 from reliamq.runtime.waits import Reason
 from tests.support.outbox import running

@@ -14,7 +14,7 @@ import anyio
 from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.deployment.environment.servers import READ_SECONDS, all_brokers, describe_marks, read_marks
 from reliamq.deployment.registry.sessions import has_metadata, read_current_snapshot
-from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.extensions import AppContext, Extension
 from reliamq.maintenance import Job, JobRun
 from reliamq.monitoring import Check, CheckContext
 from reliamq.runtime.environment import WrongEnvironment
@@ -41,7 +41,6 @@ class EnvironmentExtension(Extension):
         self.guard = EnvironmentGuard(app)
         self._app = app
         self._refusal: WrongEnvironment | None = None
-        self._scopes: dict[Databases, anyio.CancelScope] = {}  # one for each running worker and relay
 
     @property
     def has_refused(self) -> bool:
@@ -49,24 +48,15 @@ class EnvironmentExtension(Extension):
         return self._refusal is not None
 
     @asynccontextmanager
-    async def stopping_at_new_mark(self, databases: Databases) -> AsyncIterator[None]:
-        """Cancel the worker or the relay on `databases`, and raise WrongEnvironment, if its job finds another mark."""
+    async def stopping_at_new_mark(self, jobs: list[Job]) -> AsyncIterator[None]:
+        """Add a job that cancels the block if it finds another mark. The block then raises WrongEnvironment."""
         with anyio.CancelScope() as scope:
-            self._scopes[databases] = scope
-            try:
-                yield
-            finally:
-                del self._scopes[databases]
+            recheck = partial(self._recheck, scope)
+            jobs.append(Job("environment", recheck, every=RECHECK_SECONDS, initial_delay=RECHECK_SECONDS))
+            yield
 
         if scope.cancel_called and self._refusal is not None:
             raise self._refusal
-
-    def worker_jobs(self, worker: WorkerContext) -> Iterable[Job]:
-        return self.relay_jobs(worker.databases)
-
-    def relay_jobs(self, databases: Databases) -> Iterable[Job]:
-        recheck = partial(self._recheck, self._scopes[databases])
-        yield Job("environment", recheck, every=RECHECK_SECONDS, initial_delay=RECHECK_SECONDS)
 
     async def _recheck(self, scope: anyio.CancelScope, run: JobRun) -> None:
         # The running watcher of a broker compares the mark whenever it reads

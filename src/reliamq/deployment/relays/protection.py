@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from weakref import WeakKeyDictionary
 
-from reliamq.extensions import AppContext, Extension
+from reliamq.extensions import AppContext
 from reliamq.maintenance import Job
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 
-__all__ = ["RelayExtension"]
+__all__ = ["OutboxProtection"]
 
 
-class RelayExtension(Extension):
+class OutboxProtection:
     """Gives each relay its guard.
 
     Attributes:
@@ -24,20 +23,18 @@ class RelayExtension(Extension):
     def __init__(self, app: AppContext) -> None:
         self.is_recorded = True
         self._app = app
-        self._jobs = WeakKeyDictionary[Databases, list[Job]]()
 
     @asynccontextmanager
-    async def relaying(self, databases: Databases) -> AsyncIterator[None]:
+    async def guarding(self, databases: Databases, jobs: list[Job]) -> AsyncIterator[None]:
+        """Let a relay in the block claim rows only while its guard admits it, and add the guard's job."""
         from reliamq.deployment.relays.guard import RelayGuard
         from reliamq.outbox.admission import admitted_by
 
         guard = RelayGuard(self._app, is_recorded=self.is_recorded)
-        self._jobs[databases] = [guard.job()] if databases.has_outbox else []
+        if databases.has_outbox:
+            jobs.append(guard.job())
         with admitted_by(guard.admit):
             yield
-
-    def relay_jobs(self, databases: Databases) -> Iterable[Job]:
-        return self._jobs[databases]
 
     @asynccontextmanager
     async def opened_for_resending(self) -> AsyncIterator[None]:

@@ -1,99 +1,113 @@
-"""What the steps of one startup share, and the steps that belong to no feature."""
+"""What the startup steps of an entry point share, and the steps that belong to no feature."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from enum import Flag, auto
 
 import anyio
 
 from reliamq.app.base import ApplicationBase, databases_of
-from reliamq.app.relay import RelayRunner
-from reliamq.app.startup.roles import Role
 from reliamq.app.transactions import Sessions
-from reliamq.app.worker import Worker
 from reliamq.brokers import BrokerConnections, TopicPublisher, brokers_of
 from reliamq.brokers.verification import required_durability, verify_durability
 from reliamq.deployment.state.startup import StateStartup
-from reliamq.monitoring import HealthMonitor
+from reliamq.maintenance import Job
 from reliamq.parts._acceptance import log_finding
 from reliamq.runtime.waits import Reason
 from reliamq.settings.audit import audit_variables
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, DistributedLock
-from reliamq.stores import Databases, OutboxOpener
+from reliamq.stores import Databases
 from reliamq.stores.leases import open_locks
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.logs import enable_loggers
 
-__all__ = ["APPLICATION_LABEL", "Startup", "StartupStopped"]
+__all__ = ["APPLICATION_LABEL", "EntryPoint", "Role", "StartupStopped"]
 
 logger = logging.getLogger("reliamq")
 
 APPLICATION_LABEL = "the application"
 
 
+class Role(Flag):
+    """The kind of an entry point, or the kinds that need a startup step."""
+
+    APPLICATION = auto()
+    """`async with app`, with which the commands, the web integrations and the test harness start too."""
+    INNER_WORKER = auto()
+    """`run_worker` in an open application, which has already run its own steps."""
+    INNER_RELAY = auto()
+    """`run_relay` in an open application."""
+    STANDALONE_WORKER = auto()
+    """`run_worker` in a closed application. It enters no lifespan, creates no tables, and waits out an outage."""
+    STANDALONE_RELAY = auto()
+    """`run_relay` in a closed application."""
+    DECLARATION = auto()
+    """`declare` in a closed application."""
+    CHANGE = auto()
+    """An operator's change, such as dropping a dead letter or renaming a group."""
+    QUERY = auto()
+    """A method or a command that does not open the application, such as `status`."""
+
+    INNER = INNER_WORKER | INNER_RELAY
+    STANDALONE = STANDALONE_WORKER | STANDALONE_RELAY
+    WORKER = INNER_WORKER | STANDALONE_WORKER
+    RELAY = INNER_RELAY | STANDALONE_RELAY
+    PROCESS = APPLICATION | STANDALONE
+    """Every publisher, worker and relay is preceded by these steps, whether the application is open or not."""
+
+
 class StartupStopped(Exception):
     """A worker or a relay was told to stop while it waited for a server."""
 
 
-class Startup:
-    """One run of the startup sequence.
+class EntryPoint:
+    """One call of an entry point, such as `async with app`, and what its startup steps have opened.
 
     Args:
         app: The application.
-        monitor: Its health.
-        role: The entry point.
+        role: The kind of entry point.
+        label: Its name in the output of readiness.
         stop: Ends a worker or a relay.
-        outer: The startup of the open application, for an inner worker or relay.
-        groups: See `reliamq.Reliamq.run_worker`.
-        topics: See `reliamq.Reliamq.run_worker`.
-        open_outbox: Opens the outbox of a relay.
+        outer: The open application, for an inner worker or relay.
 
     Attributes:
-        stack: Closes what the steps have opened, when the entry point ends.
+        stack: Closes what the steps have opened, when the call ends.
         temporary: Closes what only the steps need, after the last one.
         health: Has the current step, and later the waits of the whole worker or relay.
         state: The deployment state.
+        jobs: The periodic jobs that steps have added for a worker or a relay.
     """
 
     # Each is set by a step
-    databases: Databases
+    shared_databases: Databases
     brokers: BrokerConnections
     publisher: TopicPublisher
-    worker: Worker
-    relay: RelayRunner
 
     def __init__(
         self,
         app: ApplicationBase,
-        monitor: HealthMonitor,
         role: Role,
+        label: str = APPLICATION_LABEL,
         stop: anyio.Event | None = None,
-        *,
-        outer: Startup | None = None,
-        groups: Collection[str] = (),
-        topics: Collection[str] = (),
-        open_outbox: OutboxOpener | None = None,
+        outer: EntryPoint | None = None,
     ) -> None:
         self.app = app
         self.features = app._features
-        self.monitor = monitor
         self.role = role
         self.stop = stop or anyio.Event()
         self.stack = AsyncExitStack()
         self.temporary = AsyncExitStack()
-        self.health = ComponentHealth(_label_of(role, [*groups, *topics]), reason=Reason.STARTUP_STEP)
+        self.health = ComponentHealth(label, reason=Reason.STARTUP_STEP)
+        self.jobs: list[Job] = []
 
         self.state: StateStartup = StateStartup(self.features.context) if outer is None else outer.state
         if outer is not None:
             self.brokers = outer.brokers
-
-        self._groups = groups
-        self._topics = topics
-        self._open_outbox = open_outbox
 
     # --- without a connection --------------------------------------------------------------------------------------
 
@@ -131,7 +145,7 @@ class Startup:
 
     async def share_connections(self) -> None:
         """Let the following steps use the same connections to the database."""
-        self.databases = await self.temporary.enter_async_context(self.app._maintenance.databases())
+        self.shared_databases = await self.temporary.enter_async_context(self.app._maintenance.databases())
 
     # --- brokers ---------------------------------------------------------------------------------------------------
 
@@ -173,7 +187,7 @@ class Startup:
 
     async def wait_for_broker(self) -> None:
         if self.brokers.is_pending:
-            async with self.monitor.running([], self.stop):  # so that the gauges show the outage
+            async with self.app._health.running([], self.stop):  # so that the gauges show the outage
                 if not await self.brokers.wait_until_connected(self.stop):
                     raise StartupStopped
 
@@ -194,28 +208,12 @@ class Startup:
     # --- features that an application may lack ---------------------------------------------------------------------
 
     async def record_groups(self) -> None:
-        await self.features.history.record_groups(self.brokers, self.databases)
+        await self.features.history.record_groups(self.brokers, self.shared_databases)
 
     async def check_saga_tables(self) -> None:
         if self.features.saga_extension is not None:
-            await self.features.saga_extension.check_tables(self.databases)
+            await self.features.saga_extension.check_tables(self.shared_databases)
 
     async def check_packet_limit(self) -> None:
         if self.features.claim_checks is not None:
-            await self.features.claim_checks.check_packet_limit(self.databases)
-
-    # --- the worker and the relay ----------------------------------------------------------------------------------
-
-    def create_worker(self) -> None:
-        selection = self.app._registry.select(self._groups, self._topics)
-        self.worker = Worker(self.app, selection, self.brokers.backend, self.monitor, self.stack, self.stop)
-
-    async def open_relay(self) -> None:
-        self.relay = RelayRunner(self.app, self.brokers.backend, self.state, self.monitor, self.stack, self.stop)
-        await self.relay.open(self._open_outbox)
-
-
-def _label_of(role: Role, selection: Collection[str]) -> str:
-    if role in Role.WORKER:
-        return f"the worker of {', '.join(selection)}" if selection else "the worker"
-    return "the relay" if role in Role.RELAY else APPLICATION_LABEL
+            await self.features.claim_checks.check_packet_limit(self.shared_databases)
