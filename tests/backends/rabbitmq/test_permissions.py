@@ -25,6 +25,7 @@ from reliamq.spi import GroupSpec, NotPermitted, Severity, TopicSpec
 from tests.support.broker_app import running_worker
 from tests.support.brokers import on_rabbitmq
 from tests.support.forked_cli import run_forked
+from tests.support.outbox import running
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
@@ -135,6 +136,22 @@ async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_a
         hidden = {finding.severity for finding in findings if finding.setting == "declaration"}
         assert findings
         assert hidden == (set() if version == "installed" else {Severity.UNSEEN})
+
+
+async def test_a_worker_and_a_relay_of_a_closed_application_need_no_permission_to_declare(
+    deployment: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    with deployment.user(PUBLISHES) as relay_url, deployment.user(WORKS) as worker_url:
+        producer = deployment.app(relay_url)
+        async with producer, producer.transaction() as session:
+            outbox.add(session, producer.topics[deployment.topic], OrderPlaced(order=1, account="a"))
+
+        relay = deployment.app(relay_url)
+        relay.topic(f"undeclared-{uuid.uuid4()}", OrderPlaced)
+        async with running(relay.run_relay, deployment.app(worker_url).run_worker):
+            await eventually(lambda: deployment.handled == [1])
+
+    assert "cannot declare the topics, so another process must" in caplog.text
 
 
 async def test_the_documented_permissions_suffice_for_the_identity_and_the_groups(
