@@ -6,7 +6,12 @@ from importlib import import_module
 from reliamq.cli.commands import COMMANDS, command
 
 MODULES = [
-    *("reliamq.cli.worker_pool", "reliamq.history.recording", "reliamq.idempotency", "reliamq.stores.database"),
+    *(
+        "reliamq.cli.processes.worker_pool",
+        "reliamq.history.recording",
+        "reliamq.idempotency",
+        "reliamq.stores.database",
+    ),
     *("reliamq_embedded.backend", "reliamq_embedded.plugin", "reliamq_kafka.backend"),
     *("pytest", "aiosqlite", "psycopg", "asyncpg", "pymysql", "anyio._backends._asyncio"),
     "tests.support.forked_cli",

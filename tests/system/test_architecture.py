@@ -55,7 +55,7 @@ VIOLATIONS = [
     ("reliamq_rabbitmq.publisher", "reliamq_kafka"),  # backend to backend
     ("reliamq.history.lookup.search", "reliamq.history.retention"),
     ("reliamq.outbox.insert", "django"),
-    ("reliamq.cli.run", "reliamq.django"),
+    ("reliamq.cli.commands.run", "reliamq.django"),
 ]
 
 

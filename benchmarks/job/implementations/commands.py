@@ -15,9 +15,11 @@ from benchmarks.job.implementations.shared import Job
 from benchmarks.job.workload import RELAY, WORKER
 from reliamq import Reliamq
 from reliamq.cli import worker_process
+from reliamq.cli.commands import command
 
 # These are imported once, instead of in each turn.
-for module in ("reliamq.cli.relay", "reliamq_kafka.backend", "reliamq_rabbitmq.backend", "reliamq_redis.backend"):
+command("relay")
+for module in ("reliamq_kafka.backend", "reliamq_rabbitmq.backend", "reliamq_redis.backend"):
     import_module(module)
 
 served = SimpleNamespace()

@@ -1,4 +1,7 @@
-"""The `reliamq` command line. The `commands` module lists all commands.
+"""The `reliamq` command line.
+
+`commands` lists all commands, and has a module for each. `dev` and `proving` implement the two largest. `processes`
+supervises the long-running ones, and `output` prints. The other modules start a command and load its application.
 
 Exit codes:
 

@@ -21,8 +21,8 @@ import anyio
 from reliamq.app import Internals, Reliamq
 from reliamq.brokers import brokers_of
 from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.output.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.cli.runner import run_async
-from reliamq.cli.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter

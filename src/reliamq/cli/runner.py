@@ -24,7 +24,7 @@ import anyio
 from anyio.abc import TaskStatus
 
 from reliamq.app import Reliamq
-from reliamq.cli.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
+from reliamq.cli.output.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
 from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.polling import poll
 
@@ -59,7 +59,7 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_E
         traceback.print_exc()
         fail("the command did not finish, because the application or a library cancelled it; see the traceback above")
     except Exception as error:
-        from reliamq.cli.errors import describe_error, describe_transient_error  # loads SQLAlchemy
+        from reliamq.cli.output.errors import describe_error, describe_transient_error  # loads SQLAlchemy
 
         reason = describe_error(error)
         if reason is None:

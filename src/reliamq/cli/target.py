@@ -144,7 +144,7 @@ class ApplicationCommand(TyperCommand):
 
 def configured_target() -> str | None:
     """Return the setting `app`. Exit with code 2 if the settings are invalid."""
-    from reliamq.cli.terminal import fail
+    from reliamq.cli.output.terminal import fail
     from reliamq.settings import load_settings
     from reliamq.spi import ConfigurationError
 

@@ -21,11 +21,11 @@ import typer
 from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
-from reliamq.cli.orphan_guard import OrphanGuard
-from reliamq.cli.reports import reporting_to
+from reliamq.cli.output.terminal import EXIT_ERROR
+from reliamq.cli.processes.reports import reporting_to
+from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, inherited_socket
+from reliamq.cli.processes.watchdog import ParentWatchdog
 from reliamq.cli.runner import EXIT_TEMPFAIL, Work, run_async, serve
-from reliamq.cli.terminal import EXIT_ERROR
-from reliamq.cli.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, inherited_socket
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
@@ -63,7 +63,7 @@ def main(
         listener: The file descriptor of a socket, on which to serve the dashboard instead of running the handlers.
     """
     dashboard_socket = None if listener is None else inherited_socket(listener)
-    OrphanGuard(supervisor or os.getppid(), kill_after=None if listener is None else DASHBOARD_STOP_SECONDS).start()
+    ParentWatchdog(supervisor or os.getppid(), kill_after=None if listener is None else DASHBOARD_STOP_SECONDS).start()
 
     if sys.platform == "linux":
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -76,7 +76,7 @@ def main(
     app = load_shared_app(target, is_server=True)
     log_to_stderr(target, log_level, log_format)
     if dashboard_socket is not None:
-        from reliamq.cli.ui_server import serve_dashboard  # it needs the extra
+        from reliamq.cli.processes.ui_server import serve_dashboard  # it needs the extra
 
         check_dashboard(app.settings.ui, dashboard_socket.getsockname()[0])  # the settings may have changed
         code = serve_dashboard(app, dashboard_socket)
@@ -90,7 +90,7 @@ def main(
     role = "worker"
     advice = "; give the calls in handlers a timeout"
     if relay:
-        from reliamq.cli.relay import relay_health, run_relay  # loads SQLAlchemy, which a worker may not need
+        from reliamq.cli.commands.relay import relay_health, run_relay  # loads SQLAlchemy, which a worker may not need
 
         Internals(app).set_relay_only()
         service = partial(run_relay, app)

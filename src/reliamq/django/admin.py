@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
 
-from reliamq.cli.terminal import escape_controls, message_fields_offline
+from reliamq.cli.output.terminal import escape_controls, message_fields_offline
 from reliamq.django import failures
 from reliamq.django.failures import PAGE_SIZE, Entry, OperationFailed, run_operation
 from reliamq.django.models import DeadLetter, ParkedRow

@@ -12,7 +12,7 @@ import anyio
 
 from reliamq.app import Internals, Reliamq
 from reliamq.app.recipients import Recipients
-from reliamq.cli.errors import describe_error
+from reliamq.cli.output.errors import describe_error
 from reliamq.django.project import app
 from reliamq.history.extension import HistoryExtension
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages

@@ -16,7 +16,7 @@ from typer import Typer
 from typer.testing import CliRunner
 
 from reliamq import CloudEvents, Reliamq
-from reliamq.cli.adopt import adopt
+from reliamq.cli.commands.adopt import adopt
 from reliamq.settings import Settings
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
@@ -134,7 +134,7 @@ def test_an_adopted_topic_is_trimmed_up_to_the_slowest_group_including_external_
 ) -> None:
     topic = anyio.run(create_external_topic, settings)
     app, handled = application(kafka, topic)
-    monkeypatch.setattr("reliamq.cli.adopt.load_app_to_change", lambda target: app)
+    monkeypatch.setattr("reliamq.cli.commands.adopt.load_app_to_change", lambda target: app)
     command = Typer()
     command.command()(adopt)
 
@@ -150,7 +150,7 @@ def test_an_external_topic_cannot_be_adopted(kafka: KafkaCluster, monkeypatch: p
     """C13"""
     app, _ = application(kafka, "own")
     app.topic("theirs", *app.topics["own"].models, external=CloudEvents())
-    monkeypatch.setattr("reliamq.cli.adopt.load_app_to_change", lambda target: app)
+    monkeypatch.setattr("reliamq.cli.commands.adopt.load_app_to_change", lambda target: app)
     command = Typer()
     command.command()(adopt)
 

@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from reliamq import ConfigurationError, DurabilityError, Reliamq, sync
 from reliamq.app.entry_point import Role
 from reliamq.app.startup import STEPS, Step
-from reliamq.cli import relay as relay_command
+from reliamq.cli.commands import relay as relay_command
 from reliamq.cli.runner import serve
 from reliamq.operations.environments.marking import mark_servers
 from reliamq.starlette import attach

@@ -44,7 +44,7 @@ import anyio
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
-import reliamq.cli.run, reliamq.cli.status, reliamq.cli.worker_process
+import reliamq.cli.commands.run, reliamq.cli.commands.status, reliamq.cli.worker_process
 from reliamq import Reliamq, outbox
 from reliamq.operations.audit import audit_all
 from reliamq.telemetry.registry import metrics_registry

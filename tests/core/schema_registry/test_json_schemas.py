@@ -11,7 +11,7 @@ from pydantic import BaseModel, create_model, model_serializer
 from typer.testing import CliRunner
 
 from reliamq import Reliamq, sync
-from reliamq.cli import schemas
+from reliamq.cli.commands import schemas
 from reliamq.serializers import JsonSchema, subjects_of
 from tests.core.schema_registry.support import Catalog, Consumer, framed, new_app
 from tests.core.serializers.support import Order, loaded

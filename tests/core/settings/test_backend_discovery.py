@@ -11,7 +11,7 @@ import pytest
 import typer
 
 from reliamq.backends import installed_backends, open_backend, open_leases
-from reliamq.cli.backends import backends
+from reliamq.cli.commands.backends import backends
 from reliamq.parts.connecting import read_url
 from reliamq.spi import BrokenPlugin, ConfigurationError, Durability, MissingExtra, UnknownScheme
 

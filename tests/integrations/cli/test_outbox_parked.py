@@ -29,13 +29,13 @@ orders = Topic("orders", Order, key=lambda order: order.account)
 mails = Topic("mails", Order)
 APP = ("--app", "orders:app")
 PARK_WHILE_ASKING = """
-import contextlib, sqlite3, time, reliamq.cli.outbox
+import contextlib, sqlite3, time, reliamq.cli.commands.outbox
 
 def park(question, yes):
     with contextlib.closing(sqlite3.connect("database.db")) as database, database:
         database.execute("UPDATE reliamq_outbox SET parked_at = ? WHERE parked_at IS NULL", [time.time() + 1])
 
-reliamq.cli.outbox.confirm = park
+reliamq.cli.commands.outbox.confirm = park
 """
 REPORT_PEAK = """
 import atexit, pathlib, tracemalloc

@@ -13,8 +13,8 @@ import anyio
 import pytest
 from typer.testing import CliRunner
 
-from reliamq.cli import terminal
 from reliamq.cli.commands import command
+from reliamq.cli.output import terminal
 from reliamq.history.reconciliation import reconciler
 from tests.core.history.reconciling import Service
 
@@ -61,7 +61,7 @@ def test_missing_ids_are_listed_as_text_until_they_are_repaired(shop: Service, t
 @pytest.mark.full
 def test_every_id_is_listed_and_stays_text(shop: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "MAX_LISTED_IDS", 1)
-    monkeypatch.setattr("reliamq.cli.reconcile.IDS_PER_WRITE", 1)
+    monkeypatch.setattr("reliamq.cli.commands.reconcile.IDS_PER_WRITE", 1)
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database, database:
         database.execute("UPDATE reliamq_outbox_sent SET message_id = ? WHERE message_id = 'b'", [HOSTILE_ID])
 

@@ -95,7 +95,8 @@ async def test_a_group_without_records_is_held_back_until_the_printed_command_is
 
 @pytest.mark.full
 async def test_both_commands_show_progress_on_stderr(run: Run, shop: Service, billing: Service, folder: Path) -> None:
-    (folder / "shop.py").write_text(f"{APPLICATION}from reliamq.cli import progress\nprogress.INTERVAL_SECONDS = 0\n")
+    print_all_progress = "from reliamq.cli.output import progress\nprogress.INTERVAL_SECONDS = 0\n"
+    (folder / "shop.py").write_text(APPLICATION + print_all_progress)
     await shop.send(["a", "b"])
 
     shop.lose("a")

@@ -404,7 +404,7 @@ def test_a_relay_logs_its_start_and_its_message_count(run: Run, folder: Path) ->
 def test_a_signal_reaches_a_worker_that_is_being_started(tmp_path: Path) -> None:
     """C8: otherwise this worker would keep running, and the supervisor would wait for it."""
     supervise = (
-        "import os, signal, subprocess, sys; from reliamq.cli.worker_pool import WorkerPool\n"
+        "import os, signal, subprocess, sys; from reliamq.cli.processes.worker_pool import WorkerPool\n"
         "start = subprocess.Popen.__init__\n"
         "def signalled(self, *arguments, **options):\n"
         "    start(self, *arguments, **options)\n"
@@ -419,7 +419,7 @@ def test_a_signal_reaches_a_worker_that_is_being_started(tmp_path: Path) -> None
 @pytest.mark.full
 def test_a_failure_to_spawn_a_worker_is_retried(tmp_path: Path) -> None:
     supervise = (
-        "import os, signal, subprocess, sys; from reliamq.cli.worker_pool import WorkerPool\n"
+        "import os, signal, subprocess, sys; from reliamq.cli.processes.worker_pool import WorkerPool\n"
         "start, failed = subprocess.Popen.__init__, []\n"
         "def fails_once(self, *arguments, **options):\n"
         "    if not failed:\n"
@@ -443,7 +443,7 @@ def test_a_configuration_error_after_a_stable_run_does_not_stop_the_supervisor(t
     worker = "import pathlib, sys, time; old = pathlib.Path('old'); again = old.exists(); old.touch()"
     worker += "; sys.exit(2 if again else 1)"
     supervise = (
-        "import sys, logging; logging.basicConfig(level='INFO'); from reliamq.cli import worker_pool\n"
+        "import sys, logging; logging.basicConfig(level='INFO'); from reliamq.cli.processes import worker_pool\n"
         f"worker_pool.STABLE_SECONDS = 0\nworker_pool.WorkerPool([sys.executable, '-c', {worker!r}], 1).run()\n"
     )
     with (tmp_path / "log").open("wb") as log:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from rich.console import Console
 
-from reliamq.cli.prove import exit_code
+from reliamq.cli.commands.prove import exit_code
 from reliamq.cli.proving.checker import Entry, Facts, check
 from reliamq.cli.proving.output import print_result, result_json
 from reliamq.cli.proving.proof import Result

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reliamq.cli.prove import exit_code
+from reliamq.cli.commands.prove import exit_code
 from reliamq.cli.proving.move import TIMEOUT_SECONDS, Move
 from tests.integrations.proving.test_output import INTERRUPTED, RESULT, printed
 from tests.integrations.proving.test_prove import PROVE, prove

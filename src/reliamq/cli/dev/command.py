@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from reliamq.cli.arguments import LogLevelOption, Target
-from reliamq.cli.terminal import fail
-from reliamq.cli.ui_port import DASHBOARD_MODULES
+from reliamq.cli.output.terminal import fail
+from reliamq.cli.processes.ui_port import DASHBOARD_MODULES
 
 __all__ = ["dev"]
 
@@ -42,7 +42,7 @@ def dev(
     # Imported here, so that --help stays fast
     from reliamq.cli.dev.port import listen
     from reliamq.cli.dev.reloader import Reloader
-    from reliamq.cli.supervisor import worker_program
+    from reliamq.cli.processes.supervisor import worker_program
 
     command = [sys.executable, *worker_program.get(PROGRAM), target]
     if log_level is not None:

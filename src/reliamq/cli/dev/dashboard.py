@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 import uvicorn
 
 from reliamq.app import Reliamq
-from reliamq.cli.ui_server import create_page, needs_password, server_config
+from reliamq.cli.processes.ui_server import create_page, needs_password, server_config
 
 __all__ = ["Dashboard"]
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.cli.terminal import print_notice
+from reliamq.cli.output.terminal import print_notice
 from reliamq.settings import OutboxSettings
 from reliamq.settings.derived import with_defaults
 from reliamq.spi import ConfigurationError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from reliamq.cli import ui_port
+from reliamq.cli.processes import ui_port
 
 __all__ = ["answer_unavailable", "listen"]
 

@@ -21,11 +21,11 @@ from reliamq.cli.dev.history import run_with_history
 from reliamq.cli.dev.imports import ImportReporter
 from reliamq.cli.dev.message_log import MessageLog
 from reliamq.cli.dev.production import ProductionDatabase, refuse_production_database
-from reliamq.cli.errors import describe_transient_error
-from reliamq.cli.orphan_guard import OrphanGuard
+from reliamq.cli.output.errors import describe_transient_error
+from reliamq.cli.output.terminal import EXIT_ERROR, fail, print_notice
+from reliamq.cli.processes.ui_port import inherited_socket
+from reliamq.cli.processes.watchdog import ParentWatchdog
 from reliamq.cli.runner import run_async, serve
-from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
-from reliamq.cli.ui_port import inherited_socket
 from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
@@ -57,8 +57,8 @@ def main(
     reloader = inherited_socket(channel)
     dashboard_socket = None if listener is None else inherited_socket(listener)
     password = receive_password(reloader)
-    orphan_guard = OrphanGuard(supervisor, kill_after=STOP_MARGIN_SECONDS)
-    orphan_guard.start()
+    watchdog = ParentWatchdog(supervisor, kill_after=STOP_MARGIN_SECONDS)
+    watchdog.start()
 
     imports = ImportReporter(reloader)
     with imports.reporting():
@@ -83,7 +83,7 @@ def main(
         uses_password = dashboard.uses_password
 
     stop_seconds = app.settings.worker.stop_deadline.total_seconds() + STOP_MARGIN_SECONDS
-    orphan_guard.kill_after = stop_seconds
+    watchdog.kill_after = stop_seconds
     send_report(reloader, Loaded(stop_seconds, uses_password))
     imports.start()
 

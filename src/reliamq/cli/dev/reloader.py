@@ -22,8 +22,8 @@ from reliamq.cli.dev.channel import EXIT_REFUSED, ReportReader, send_password
 from reliamq.cli.dev.port import answer_unavailable
 from reliamq.cli.dev.sources import source_roots
 from reliamq.cli.dev.watcher import Watcher
-from reliamq.cli.supervisor import SupervisedChild, Supervisor, describe_exit
-from reliamq.cli.terminal import EXIT_ERROR, print_notice
+from reliamq.cli.output.terminal import EXIT_ERROR, print_notice
+from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit
 from reliamq.runtime.text import visible
 from reliamq.settings.errors import ENV_FILE
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import watchfiles
 
 from reliamq.cli.dev.sources import is_ignored, is_source
-from reliamq.cli.terminal import print_notice
+from reliamq.cli.output.terminal import print_notice
 
 __all__ = ["Watcher"]
 

@@ -11,7 +11,7 @@ from functools import cache, partial
 import anyio
 
 from reliamq import Reliamq, Settings
-from reliamq.cli.errors import describe_error
+from reliamq.cli.output.errors import describe_error
 from tests.system.simulation.operations.applications import Release, create_app
 from tests.system.simulation.operations.servers import LAPTOP_BROKER, Database
 from tests.system.simulation.operations.trace import Trace

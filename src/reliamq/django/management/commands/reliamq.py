@@ -16,9 +16,9 @@ import typer.main
 from django.core.management.base import BaseCommand, DjangoHelpFormatter, SystemCheckError
 
 from reliamq.cli.commands import COMMANDS, command
-from reliamq.cli.supervisor import worker_program
+from reliamq.cli.output.terminal import EXIT_ERROR
+from reliamq.cli.processes.supervisor import worker_program
 from reliamq.cli.target import APP_METAVAR
-from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.spi import WORKER_NUMBER
 
 __all__ = ["Command"]

@@ -1,0 +1,1 @@
+"""What the commands print: results, prompts, progress, tables, times and errors."""
