@@ -119,7 +119,8 @@ async def run_steps(entry: EntryPoint) -> bool:
         False if a worker or a relay was stopped while it waited for a server.
     """
     waits = entry.health.waits
-    if entry.role & (Role.APPLICATION | Role.WORKER | Role.RELAY):
+    # A standalone worker or relay stays ready if its application opens beside it, or fails to
+    if entry.role & (Role.WORKER | Role.RELAY) or (entry.role is Role.APPLICATION and not entry.app._health.is_running):
         entry.app._health.add_startup(entry.health, replaces=(entry.health.label, APPLICATION_LABEL))
         entry.stack.callback(_remove_unless_failed, entry)
 

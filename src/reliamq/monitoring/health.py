@@ -62,6 +62,11 @@ class HealthMonitor:
             tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())
         )
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a worker or a relay runs. Unlike `health`, this does not start the polling of the broker."""
+        return bool(self._heartbeats)
+
     def waits(self) -> list[Wait]:
         """Return everything for which the application waits now, even if it stays ready. Any thread may call this."""
         return [wait for component in self._all_components() for wait in component.current_waits()]

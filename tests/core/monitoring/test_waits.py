@@ -89,6 +89,29 @@ async def test_an_opening_application_names_its_step_and_keeps_a_failure_until_t
 
 
 @pytest.mark.anyio
+async def test_a_standalone_worker_stays_ready_while_its_application_opens_and_fails(tmp_path):
+    readiness = []
+
+    @asynccontextmanager
+    async def lifespan(app):
+        readiness.append(await read_readiness(app))
+        raise ConnectionError("a client is down")
+        yield
+
+    await Service(tmp_path).app.create_tables()
+    service = Service(tmp_path, handles=["billing"], app_options={"lifespan": lifespan})
+
+    async with running(service.app.run_worker):
+        await wait_for_readiness(service.app, "ok")
+        await eventually(lambda: service.app._health._broker and service.app.health().ready)
+        with pytest.raises(ConnectionError):
+            await service.start()
+        readiness.append(await read_readiness(service.app))
+
+    assert readiness == ["ok\n", "ok\n"]
+
+
+@pytest.mark.anyio
 async def test_a_paused_group_is_a_wait_that_leaves_the_worker_ready(tmp_path):
     service = Service(tmp_path, handles=["billing", "mail"])
 
