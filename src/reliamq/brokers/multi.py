@@ -14,6 +14,7 @@ import anyio
 
 from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.dead_letters import open_dead_letters
+from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.relay import open_batch_router
 from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
@@ -72,6 +73,8 @@ class MultiBroker:
 
         async def verify(name: str) -> None:
             broker = routes.brokers[name]
+            await require_checked(broker.backend)
+
             specs = routes.specs_of(broker, get_specs())
             required = required_durability(broker.backend, settings)
             await verify_durability(

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import anyio
 
 from reliamq.brokers import brokers_of
 from reliamq.brokers.composite import members_of
@@ -15,9 +18,9 @@ from reliamq.extensions import AppContext
 from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.client_cache import active_cache
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import end_tasks, gather_results
 from reliamq.settings import Settings, masked
-from reliamq.spi import Backend, Finding, KeepsMetadata, Severity
+from reliamq.spi import Backend, Finding, KeepsMetadata, Metadata, Severity
 from reliamq.stores import Databases
 from reliamq.stores.leases import lease_server
 
@@ -98,8 +101,29 @@ async def _read_lease_server(mark: ServerMark) -> str | None:
     if (cache := active_cache()) is None or not isinstance(mark.server, KeepsMetadata):
         return await mark.read()
 
-    async with cache.use(mark.label, mark.server.metadata, None) as metadata:
+    async with cache.use(mark.label, partial(_open_metadata, mark.server), None) as metadata:
         return mark_in(await metadata.read())
+
+
+@asynccontextmanager
+async def _open_metadata(server: KeepsMetadata) -> AsyncIterator[Metadata]:
+    """Enter and exit the metadata in one task, because a backend may have a task group in it."""
+    opened: asyncio.Future[Metadata] = asyncio.get_running_loop().create_future()
+
+    async def keep_open() -> None:
+        async with server.metadata() as metadata:
+            opened.set_result(metadata)
+            await anyio.sleep_forever()
+
+    task = asyncio.create_task(keep_open(), name="metadata of the lease server")
+    outcomes: list[asyncio.Future[Any]] = [opened, task]
+    try:
+        await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        yield opened.result()
+    finally:
+        await end_tasks([task])
 
 
 def describe_marks(marks: dict[str, str | BaseException | None], environment: str) -> Sequence[Finding]:

@@ -9,12 +9,14 @@ import pytest
 
 from reliamq import BrokerUnavailable, ConfigurationError, Rejected, Settings, Tenant
 from reliamq.app import broker_optional
+from reliamq.deployment.environment.servers import read_marks
 from reliamq.operations.audit import audit_all
 from reliamq.operations.environments.marking import mark_servers, unmark_servers
-from reliamq.spi import NotPermitted
+from reliamq.spi import NotPermitted, Rejection
 from reliamq_embedded.metadata import EmbeddedMetadata
 from tests.support.environments import Shop, contents, refused
 from tests.support.local_app import Order
+from tests.support.services import Order as ServiceOrder, Service
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
@@ -178,6 +180,52 @@ async def test_a_web_process_starts_without_its_broker_and_checks_it_later(produ
             await anyio.sleep(70)
 
     assert contents(production.broker) == before
+
+
+async def test_the_backend_of_several_brokers_checks_one_that_was_down_at_startup(production, tmp_path) -> None:
+    options = {"environment": "staging", "durability": "fsynced", "brokers": {"second": production.broker}}
+    staging = Service(tmp_path, topic_options={"broker": "second"}, **options)
+    backend = staging.app.backend
+    before = contents(production.broker)
+
+    with pytest.MonkeyPatch.context() as outage:
+        make_unreachable(backend.backend_for("orders"), outage)
+        async with staging.app:
+            outage.undo()
+            async with backend.publisher() as publisher:
+                message = staging.orders.message(ServiceOrder(number=1))
+                (outcome,) = await publisher.send([message], deadline=anyio.current_time() + 10)
+
+    assert isinstance(outcome, Rejection)
+    assert contents(production.broker) == before
+
+
+async def test_a_job_keeps_a_lease_server_open_whose_metadata_has_a_task_group(tmp_path, monkeypatch, caplog) -> None:
+    events = []
+
+    class LeaseServer:
+        @asynccontextmanager
+        async def metadata(self):
+            events.append("opened")
+            try:
+                async with anyio.create_task_group():
+                    yield self
+            finally:
+                events.append("closed")
+
+        async def read(self):
+            return {}
+
+    monkeypatch.setattr("reliamq.deployment.environment.servers.lease_server", lambda *_: LeaseServer())
+    app = Service(tmp_path, environment="production", leases="parcel://leases").app
+
+    async with app._maintenance.sharing_connections(), app._maintenance.databases() as databases:
+        for _ in range(2):
+            marks = await read_marks(app._features.context, databases)
+            assert marks["lease server parcel://leases"] is None
+
+    assert events == ["opened", "closed"]
+    assert not caplog.records
 
 
 @pytest.mark.full
