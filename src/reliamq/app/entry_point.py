@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from enum import Flag, auto
 
@@ -25,6 +25,7 @@ from reliamq.stores.leases import open_locks
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.logs import enable_loggers
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["APPLICATION_LABEL", "EntryPoint", "Role", "StartupStopped"]
 
@@ -205,10 +206,13 @@ class EntryPoint:
         for extension in self.features.extensions:
             self.publisher = await self.stack.enter_async_context(extension.wrap_publisher(self.publisher))
 
-    # --- features that an application may lack ---------------------------------------------------------------------
+    # --- features --------------------------------------------------------------------------------------------------
 
     async def record_groups(self) -> None:
         await self.features.history.record_groups(self.brokers, self.shared_databases)
+
+    def detecting_other_databases(self, groups: Collection[GroupKey]) -> AbstractAsyncContextManager[None]:
+        return self.state.detecting_other_databases(groups, self.app._loss_reporters, self.jobs)
 
     async def check_saga_tables(self) -> None:
         if self.features.saga_extension is not None:

@@ -80,6 +80,7 @@ RELAY_STEPS: Sequence[Step[RelayRunner]] = (
     Step("relay", Role.RELAY, RelayRunner.open, is_traced=True),
     Step("new-marks", Role.RELAY, lambda r: r.features.environment.stopping_at_new_mark(r.jobs)),
     Step("other-relays", Role.RELAY, lambda r: r.features.relays.guarding(r.databases, r.jobs)),
+    Step("other-databases", Role.RELAY, lambda r: r.detecting_other_databases(())),
     Step("features", Role.RELAY, RelayRunner.start_features),
     Step("registration", Role.RELAY, lambda r: r.features.registry.registered(None)),
     Step("routes", Role.RELAY, lambda r: r.features.migration.following_routes(r.health.waits, None)),
@@ -96,7 +97,8 @@ WORKER_STEPS: Sequence[Step[Worker]] = (
     Step("new-inbox", Role.WORKER, lambda w: w.state.refuse_new_inbox()),
     Step("schedule-owners", Role.WORKER, lambda w: w.features.schedule_owners.holding_unconfirmed(w.context)),
     Step("features", Role.WORKER, Worker.start_features),
-    Step("worker-record", Role.WORKER, lambda w: w.state.recording_worker(w.context)),
+    Step("worker-record", Role.WORKER, lambda w: w.state.record_worker(w.context.groups)),
+    Step("other-databases", Role.WORKER, lambda w: w.detecting_other_databases(w.context.groups)),
     # The first registration must be complete
     Step("handled-types", Role.WORKER, lambda w: w.features.declarations.registering_handlers(w.context)),
     Step("registration", Role.WORKER, lambda w: w.features.registry.registered(w.context)),

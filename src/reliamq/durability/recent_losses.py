@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -14,7 +12,6 @@ from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 from reliamq.stores.lock_table.checkpoint_state import RecordedLoss
-from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
@@ -41,16 +38,6 @@ class RecentLosses:
         self.main: DatabaseCheckpoints | None = None
         self._databases = databases
         self._reporters = reporters
-
-    @contextmanager
-    def explained_by(self, is_shared: Callable[[GroupKey], Awaitable[bool]]) -> Iterator[None]:
-        """During the block, report no loss of the main database for a group that another database shares."""
-        explanations = self._reporters.of(None).explanations
-        explanations.append(is_shared)
-        try:
-            yield
-        finally:
-            explanations.remove(is_shared)
 
     def restore_points(self) -> dict[str | None, float]:
         """See `LossReporters.restore_points`. This does no I/O, and covers only what this process has noticed."""

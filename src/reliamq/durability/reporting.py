@@ -6,7 +6,8 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 
@@ -82,6 +83,16 @@ class LossReporters:
     def of(self, tenant: str | None) -> DatabaseLossReporter:
         """Return the reporter of a tenant's database, or for None that of the main database."""
         return self._by_tenant.setdefault(tenant, DatabaseLossReporter(tenant))
+
+    @contextmanager
+    def explained_by(self, is_shared: Callable[[GroupKey], Awaitable[bool]]) -> Iterator[None]:
+        """During the block, report no loss of the main database for a group that another database shares."""
+        explanations = self.of(None).explanations
+        explanations.append(is_shared)
+        try:
+            yield
+        finally:
+            explanations.remove(is_shared)
 
     def restore_points(self) -> dict[str | None, float]:
         """Return the time to which each database has gone back in its latest loss, by tenant."""

@@ -72,10 +72,10 @@ def with_code(finding: Finding, code: Code | Reason, topic: str | None = None, g
 
 def tag_of(finding: Finding) -> Tag:
     """Return the tag of any finding."""
-    return getattr(finding, "tag", None) or _tag_of_backend(finding)
+    return getattr(finding, "tag", None) or _derive_tag(finding)
 
 
-def _tag_of_backend(finding: Finding) -> Tag:
+def _derive_tag(finding: Finding) -> Tag:
     """Recognize the forms that "Write a backend" prescribes. A backend has no other way to mark a finding."""
     if finding.found == "missing" and finding.promise != "C13":  # reliamq never declares an external topic
         kind, _, name = finding.subject.partition(" ")

@@ -254,7 +254,7 @@ NOT_CHECKS = {
     *("providers", "consumer-schemas", "databases", "features", "jobs", "inbox", "dead-letters", "checkpoints"),
     # They record, warn, or watch in the background
     *("telemetry", "schedule-topics", "keys", "group-records", "packet-limit", "worker-record", "handled-types"),
-    *("new-marks", "other-relays", "registration", "retired-groups", "routes"),
+    *("new-marks", "other-relays", "other-databases", "registration", "retired-groups", "routes"),
 }
 
 

@@ -11,7 +11,7 @@ from reliamq.brokers import brokers_of
 from reliamq.deployment.registry.identity import ServiceIdentity
 from reliamq.deployment.registry.sessions import MetadataSessions, Session, has_metadata
 from reliamq.extensions import AppContext, Extension, WorkerContext
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import background_tasks, gather_results
 from reliamq.settings import Settings
 from reliamq.spi import Backend
 
@@ -66,6 +66,8 @@ class RegistryExtension(Extension):
                 session.usage.roles[role] += 1
                 stack.callback(session.usage.roles.subtract, [role])
 
+                if session.is_started:  # other processes must see the new role before they see its checkpoints
+                    await stack.enter_async_context(background_tasks(session.register()))
                 session.start()
                 stack.enter_context(session.shared_with_jobs(backend))
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from functools import partial
 
 from reliamq.brokers.groups import list_groups
 from reliamq.brokers.single import SingleBroker
@@ -16,7 +17,8 @@ from reliamq.deployment.state.checks.starts import describe_ignored_start, group
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.monitor import StateMonitor
 from reliamq.deployment.state.relaying import RestoringPublisher
-from reliamq.extensions import AppContext, WorkerContext
+from reliamq.durability.reporting import LossReporters
+from reliamq.extensions import AppContext
 from reliamq.maintenance import Job
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -24,6 +26,7 @@ from reliamq.spi import GroupListing, Publisher
 from reliamq.stores import Databases
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.telemetry import otel
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["StateStartup"]
 
@@ -38,6 +41,7 @@ class StateStartup:
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self._monitor: StateMonitor | None = None
+        self._sharing: SharingDetector | None = None
 
     # --- opening ---------------------------------------------------------------------------------------------------
 
@@ -89,7 +93,7 @@ class StateStartup:
                 await monitor.start()
             yield
 
-    # --- relays ----------------------------------------------------------------------------------------------------
+    # --- relays and workers ----------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def restoring_groups(self, publisher: Publisher) -> AsyncIterator[Publisher]:
@@ -109,8 +113,6 @@ class StateStartup:
                 await stack.enter_async_context(monitor.running())
 
             yield await stack.enter_async_context(aclosing(RestoringPublisher(publisher, monitor.recorder, brokers)))
-
-    # --- workers ---------------------------------------------------------------------------------------------------
 
     async def refuse_renamed_sagas(self, databases: Databases) -> None:
         """Raise ConfigurationError if a saga would run again under a new name."""
@@ -132,17 +134,22 @@ class StateStartup:
         if self._monitor is not None:
             await self._monitor.check_tables(is_worker=True)
 
-    @asynccontextmanager
-    async def recording_worker(self, worker: WorkerContext) -> AsyncIterator[None]:
-        """Record that a worker runs its groups, and check during the block whether another service shares one."""
-        async with AsyncExitStack() as stack:
-            if self._monitor is not None:
-                self._monitor.recorder.add_worker(worker.groups)
-                self._monitor.wake()
+    def record_worker(self, groups: Collection[GroupKey]) -> None:
+        """Record soon that a worker runs these groups."""
+        if self._monitor is not None:
+            self._monitor.recorder.add_worker(groups)
+            self._monitor.wake()
 
-            if self._monitor is not None and worker.settings.database is not None:
-                detector = SharingDetector(Layout(self._app), list(worker.groups))
-                job = Job("shared-groups", detector.check, every=60, initial_delay=2)
-                stack.enter_context(worker.losses.explained_by(detector.is_shared))
-                await stack.enter_async_context(self._app.maintenance.running([job]))
+    @asynccontextmanager
+    async def detecting_other_databases(
+        self, groups: Collection[GroupKey], reporters: LossReporters, jobs: list[Job]
+    ) -> AsyncIterator[None]:
+        """Report no loss for a checkpoint that another database writes, and add a job that checks a worker's groups."""
+        if self._monitor is None or self._app.get_settings().database is None:
+            yield
+            return
+
+        self._sharing = self._sharing or SharingDetector(Layout(self._app))
+        jobs.append(Job("shared-groups", partial(self._sharing.check, groups), every=60, initial_delay=2))
+        with reporters.explained_by(self._sharing.is_shared):
             yield

@@ -111,22 +111,21 @@ def _describe(layout: Layout, group: GroupKey, others: Sequence[Registration]) -
 
 
 class SharingDetector:
-    """Logs that a worker shares a group with another database, and keeps that from being reported as a restore."""
+    """Logs that another database uses a group or an outbox's checkpoint, which would otherwise look like a restore."""
 
-    def __init__(self, layout: Layout, groups: Collection[GroupKey]) -> None:
+    def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._groups = groups
         self._started_at = time.monotonic()
         self._own_ids: set[str] = set()  # several, if the database was upgraded or replaced under this process
         self._shared_at: dict[GroupKey, float] = {}
         self._logged_at: dict[GroupKey, float] = {}
 
-    async def check(self, run: JobRun) -> None:
+    async def check(self, groups: Collection[GroupKey], run: JobRun) -> None:
         """Log the shared groups. This takes a few seconds if another database's worker has just stopped."""
         own = await read_service(run.databases)
         for broker in self._layout.brokers:
             try:
-                await self._find_shared(broker, self._groups, own)
+                await self._find_shared(broker, groups, own)
             except BrokerUnavailable as error:  # the other brokers are still checked
                 run.record_error(error)
 
