@@ -15,6 +15,7 @@ from reliamq.brokers import BrokerConnections, TopicPublisher, brokers_of
 from reliamq.brokers.verification import required_durability, verify_durability
 from reliamq.deployment.state.startup import StateStartup
 from reliamq.maintenance import Job
+from reliamq.monitoring.health import APPLICATION_LABEL
 from reliamq.parts._acceptance import log_finding
 from reliamq.runtime.waits import Reason
 from reliamq.settings.audit import audit_variables
@@ -27,11 +28,9 @@ from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.logs import enable_loggers
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["APPLICATION_LABEL", "EntryPoint", "Role", "StartupStopped"]
+__all__ = ["EntryPoint", "Role", "StartupStopped"]
 
 logger = logging.getLogger("reliamq")
-
-APPLICATION_LABEL = "the application"
 
 
 class Role(Flag):

@@ -5,19 +5,22 @@ To add a check, write a function that raises, and add a line to one of the lists
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
-from reliamq.app.entry_point import APPLICATION_LABEL, EntryPoint, Role, StartupStopped
+from reliamq.app.entry_point import EntryPoint, Role, StartupStopped
 from reliamq.app.relay import RelayRunner
 from reliamq.app.worker import Worker
 from reliamq.deployment.state.admission import suspending_retired_groups
 from reliamq.outages import may_be_transient
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.retrying import retry
+from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.waits import Reason
 from reliamq.telemetry import otel
 
@@ -121,10 +124,9 @@ async def run_steps(entry: EntryPoint) -> bool:
         False if a worker or a relay was stopped while it waited for a server.
     """
     waits = entry.health.waits
-    # A standalone worker or relay stays ready if its application opens beside it, or fails to
-    if entry.role & (Role.WORKER | Role.RELAY) or (entry.role is Role.APPLICATION and not entry.app._health.is_running):
-        entry.app._health.add_startup(entry.health, replaces=(entry.health.label, APPLICATION_LABEL))
-        entry.stack.callback(_remove_unless_failed, entry)
+    if entry.role in Role.APPLICATION | Role.WORKER | Role.RELAY:
+        entry.app._health.add_startup(entry.health)
+        entry.stack.callback(entry.app._health.remove_startup, entry.health)
 
     async with entry.temporary:
         for step in (step for step in STEPS if entry.role in step.roles):
@@ -145,11 +147,6 @@ async def run_steps(entry: EntryPoint) -> bool:
     return True
 
 
-def _remove_unless_failed(entry: EntryPoint) -> None:
-    if Reason.STARTUP_FAILED not in entry.health.waits:
-        entry.app._health.remove_startup(entry.health)
-
-
 async def _run_step(step: Step[Any], entry: EntryPoint) -> None:
     with nullcontext() if step.is_traced else otel.quiet():
         result = step.run(entry)
@@ -160,17 +157,18 @@ async def _run_step(step: Step[Any], entry: EntryPoint) -> None:
 
 
 async def _retry_step(step: Step[Any], entry: EntryPoint) -> None:
-    async def attempt() -> None:
-        if entry.stop.is_set():
-            raise StartupStopped
-        await _run_step(step, entry)
+    """Repeat a step while a server is unavailable. `stop` interrupts it, because a silent server makes it slow."""
+
+    async def expire_on_stop(limit: asyncio.Timeout) -> None:
+        await entry.stop.wait()
+        limit.reschedule(0)
 
     def report(error: Exception) -> None:
         logger.warning("waiting for a server, trying again: %s", summarize_error(error))
 
     try:
-        await retry(attempt, when=may_be_transient, on_retry=report, stop=entry.stop)
-    except Exception as error:
-        if may_be_transient(error):  # it was stopped during an attempt
-            raise StartupStopped from error
-        raise
+        # A timeout cancels only once. A cancel scope would also cancel the cleanup of what the step has opened
+        async with asyncio.timeout(None) as limit, background_tasks(expire_on_stop(limit)):
+            await retry(partial(_run_step, step, entry), when=may_be_transient, on_retry=report)
+    except TimeoutError as error:
+        raise StartupStopped from error

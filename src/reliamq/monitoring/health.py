@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -17,8 +17,9 @@ from reliamq.telemetry import otel
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, ComponentHealth, Health
 from reliamq.telemetry.registry import metrics_registry
 
-__all__ = ["NOT_STARTED", "HealthMonitor"]
+__all__ = ["APPLICATION_LABEL", "NOT_STARTED", "HealthMonitor"]
 
+APPLICATION_LABEL = "the application"
 NOT_STARTED = "nothing has started yet"
 
 
@@ -35,7 +36,7 @@ class HealthMonitor:
     ) -> None:
         self._get_warnings = get_warnings
         self._poll_gauges = poll_gauges
-        self._startups: dict[ComponentHealth, None] = {}  # an ordered set
+        self._startups: dict[str, ComponentHealth] = {}  # a failed one stays until the next with its label
         self._components: dict[str, ComponentHealth] = {}  # a stopped component stays until it runs again
         self._heartbeats: dict[object, float] = {}  # when the event loop of each running worker and relay last ran
         self._broker: ComponentHealth | None = None  # set only while the broker is being polled
@@ -62,27 +63,24 @@ class HealthMonitor:
             tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())
         )
 
-    @property
-    def is_running(self) -> bool:
-        """Whether a worker or a relay runs. Unlike `health`, this does not start the polling of the broker."""
-        return bool(self._heartbeats)
-
     def waits(self) -> list[Wait]:
         """Return everything for which the application waits now, even if it stays ready. Any thread may call this."""
         return [wait for component in self._all_components() for wait in component.current_waits()]
 
     def _all_components(self) -> list[ComponentHealth]:
-        return list(filter(None, [*self._startups.copy(), *self._components.copy().values(), self._broker]))
+        startups = self._startups.copy()
+        if self._heartbeats:  # a standalone worker or relay stays ready if its application opens, or fails to
+            startups.pop(APPLICATION_LABEL, None)
+        return list(filter(None, [*startups.values(), *self._components.copy().values(), self._broker]))
 
-    def add_startup(self, startup: ComponentHealth, replaces: Collection[str]) -> None:
-        """Include a startup from its first step on, and drop the failed ones that have these labels."""
-        for earlier in list(self._startups):
-            if earlier.label in replaces and Reason.STARTUP_FAILED in earlier.waits:
-                self.remove_startup(earlier)
-        self._startups[startup] = None
+    def add_startup(self, startup: ComponentHealth) -> None:
+        """Include the startup of the application, a worker or a relay, from its first step on."""
+        self._startups[startup.label] = startup
 
     def remove_startup(self, startup: ComponentHealth) -> None:
-        self._startups.pop(startup, None)
+        """Forget a startup, unless it has failed."""
+        if self._startups.get(startup.label) is startup and Reason.STARTUP_FAILED not in startup.waits:
+            del self._startups[startup.label]
 
     @asynccontextmanager
     async def running(self, components: Sequence[ComponentHealth], stop: anyio.Event) -> AsyncIterator[None]:

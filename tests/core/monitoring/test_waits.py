@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from tests.support.outbox import running
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.own_redis import PORTS
 from tests.support.services import Service
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 SOURCE = Path(reliamq.__file__).parent
@@ -57,6 +59,17 @@ async def test_a_standalone_process_names_the_step_that_waits_and_stops_there(
         assert app.health().live
 
     assert not app.health().ready
+
+
+@pytest.mark.anyio
+async def test_a_stop_interrupts_a_step_that_waits_for_a_silent_server(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        broker = f"redis://127.0.0.1:{silent.getsockname()[1]}?request_timeout_seconds=300"
+        app = Service(tmp_path, handles=["billing"], broker=broker).app
+
+        with anyio.fail_after(TIMEOUT_SECONDS):
+            async with running(app.run_worker):
+                await wait_for_readiness(app, "the worker: it is starting, in the step 'brokers' [startup-step]")
 
 
 @pytest.mark.anyio
