@@ -10,11 +10,11 @@ from reliamq.app.base import (
     databases_of as databases_of,
     sessions_of as sessions_of,
 )
-from reliamq.app.environment import Environment as Environment
 from reliamq.app.guards import (
     MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
 )
+from reliamq.app.infrastructure import Infrastructure as Infrastructure
 from reliamq.app.internals import Internals as Internals
 from reliamq.app.registry import Registry as Registry
 from reliamq.app.router import Router as Router

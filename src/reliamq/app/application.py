@@ -23,8 +23,8 @@ import anyio
 from reliamq.app.base import databases_of, sessions_of
 from reliamq.app.connect_hooks import connection_class_of_hook
 from reliamq.app.entry_point import Role
-from reliamq.app.environment import Environment
 from reliamq.app.features import Features
+from reliamq.app.infrastructure import Infrastructure
 from reliamq.app.lifecycle import Lifecycle
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
@@ -116,7 +116,7 @@ class Reliamq(Lifecycle):
         check_tenants(tenants, has_own_transactions=transactions is not None)
 
         super().__init__(
-            Environment(settings, backend),
+            Infrastructure(settings, backend),
             lease_store=lease_store,
             transactions=transactions,
             lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
@@ -129,7 +129,7 @@ class Reliamq(Lifecycle):
         self._running_workers = 0
 
     def __repr__(self) -> str:
-        return f"<Reliamq on {self._environment} with topics {', '.join(self.topics) or '(none)'}>"
+        return f"<Reliamq on {self._infrastructure} with topics {', '.join(self.topics) or '(none)'}>"
 
     def _add_extension(self, extension: Extension) -> None:
         """Add an extension while the application is closed. See `reliamq.extensions`."""
@@ -541,7 +541,7 @@ async def _open_outbox(
     async with databases:
         store = await databases.open_outbox(tenant)
         if not is_checked:
-            await features.environment.guard.check_outbox(databases, tenant)
+            await features.environment.verifier.check_outbox(databases, tenant)
 
         store._replay_selectively = partial(features.history.replay_selectively, tenant)
         yield store

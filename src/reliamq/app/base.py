@@ -17,9 +17,9 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from reliamq.app.declarations import Declarations
-from reliamq.app.environment import Environment, OnDemand
 from reliamq.app.features import Features
 from reliamq.app.guards import Guards
+from reliamq.app.infrastructure import Infrastructure, OnDemand
 from reliamq.app.transactions import Sessions
 from reliamq.brokers import TopicPublisher, brokers_of, specs_for
 from reliamq.brokers.verification import required_durability
@@ -68,7 +68,7 @@ class ApplicationBase(Declarations):
 
     def __init__(
         self,
-        environment: Environment,
+        infrastructure: Infrastructure,
         *,
         lease_store: IdempotencyStore | None,
         transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None,
@@ -77,7 +77,7 @@ class ApplicationBase(Declarations):
     ) -> None:
         super().__init__(HandlerFactory(has_session=transactions is None))
         self.tenants = tenants
-        self._environment = environment
+        self._infrastructure = infrastructure
         self._lease_store = lease_store
         self._transactions = transactions
         self._lifespan = lifespan
@@ -130,7 +130,7 @@ class ApplicationBase(Declarations):
             return nullcontext(sessions.databases)
         return databases_of(self)
 
-    # --- environment -----------------------------------------------------------------------------------------------
+    # --- infrastructure --------------------------------------------------------------------------------------------
 
     @cached_property  # not a property, because programs assign and patch it
     def settings(self) -> Settings:
@@ -139,8 +139,8 @@ class ApplicationBase(Declarations):
         Raises:
             ConfigurationError: A setting is invalid.
         """
-        self._register_connector(self._environment.settings)
-        return with_derived_values(self._environment.settings, self._registry.retry_period)
+        self._register_connector(self._infrastructure.settings)
+        return with_derived_values(self._infrastructure.settings, self._registry.retry_period)
 
     def _register_connector(self, settings: Settings) -> None:
         if self._session_factories and (url := settings.database) is not None:
@@ -170,29 +170,29 @@ class ApplicationBase(Declarations):
         Raises:
             ConfigurationError: No broker is configured. See also `reliamq.backends.open_backend`.
         """
-        return self._environment.backend_for(self.settings, self._registry.topics, self.specs)
+        return self._infrastructure.backend_for(self.settings, self._registry.topics, self.specs)
 
     @contextmanager
-    def running_in(self, surroundings: Environment) -> Iterator[None]:
+    def running_in(self, surroundings: Infrastructure) -> Iterator[None]:
         """Use other settings, another broker and another clock in the block, as `reliamq.testing.run` does.
 
         Raises:
             ConfigurationError: The application is open.
         """
         self._require_closed()
-        previous = self._environment
+        previous = self._infrastructure
         assigned_settings = vars(self).get("settings")
 
         try:
-            self._use_environment(surroundings)
+            self._use_infrastructure(surroundings)
             yield
         finally:
-            self._use_environment(previous)
+            self._use_infrastructure(previous)
             if assigned_settings is not None:
                 self.settings = assigned_settings
 
-    def _use_environment(self, environment: Environment) -> None:
-        self._environment = environment
+    def _use_infrastructure(self, infrastructure: Infrastructure) -> None:
+        self._infrastructure = infrastructure
         vars(self).pop("settings", None)
         for topic in self.topics.values():
             self._bind(topic)
@@ -200,7 +200,7 @@ class ApplicationBase(Declarations):
     def _bind(self, topic: Topic[Any]) -> None:
         binding = TopicBinding(
             lambda: self.settings,
-            self._environment.clock,
+            self._infrastructure.clock,
             namespaces=self._features.create_namespaces(self.tenants),
             get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
             is_relay_only=lambda: self._is_relay_only,
@@ -245,7 +245,7 @@ class ApplicationBase(Declarations):
 
     def specs(self) -> Sequence[TopicSpec]:
         """Return what the broker must have for each topic: its groups, its durability and its limits."""
-        self._environment.check_brokers(self.settings, self.topics)  # topics may have been added after the backend
+        self._infrastructure.check_brokers(self.settings, self.topics)  # topics may have been added after the backend
         backend = self.backend
         brokers = brokers_of(backend)
 
@@ -312,11 +312,11 @@ class ApplicationBase(Declarations):
 
 def databases_of(app: ApplicationBase, cache: KeepAlive | None = None) -> Databases:
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
-    tenants = None if app.tenants is None else app._environment.tenants or app.tenants
-    database = app.settings.database if app._environment.uses_application_engines else None
+    tenants = None if app.tenants is None else app._infrastructure.tenants or app.tenants
+    database = app.settings.database if app._infrastructure.uses_application_engines else None
     setup = TransactionSetup(app._connect_hooks, app._session_factories, database)
     databases = app._features.create_databases(app.settings, tenants, setup, cache)
-    return app._environment.adapt_databases(databases)
+    return app._infrastructure.adapt_databases(databases)
 
 
 def sessions_of(app: ApplicationBase) -> Sessions:

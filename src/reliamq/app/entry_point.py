@@ -180,8 +180,8 @@ class EntryPoint:
     @asynccontextmanager
     async def declaring(self, name: str | None, backend: Backend) -> AsyncIterator[None]:
         """Surround each attempt to declare the topics of a broker, which has no name if it is the only one."""
-        await self.features.environment.guard.check_broker(backend)
-        await self.features.environment.guard.check_database_if_up()  # its recorded groups are declared too
+        await self.features.environment.verifier.check_broker(backend)
+        await self.features.environment.verifier.check_database_if_up()  # its recorded groups are declared too
         async with self.state.declaring(name or DEFAULT_BROKER):
             yield
 
@@ -195,7 +195,7 @@ class EntryPoint:
         @asynccontextmanager
         async def connect() -> AsyncIterator[DistributedLock | None]:
             async with open_locks(self.app.settings) as locks:
-                await self.features.environment.guard.check_leases()
+                await self.features.environment.verifier.check_leases()
                 yield locks
 
         self.app._locks = await self.brokers.open_locks(connect)

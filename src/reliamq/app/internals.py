@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from reliamq.app.application import Reliamq
 from reliamq.app.entry_point import EntryPoint, Role
-from reliamq.app.environment import OnDemand
-from reliamq.deployment.environment.guard import EnvironmentGuard
+from reliamq.app.infrastructure import OnDemand
+from reliamq.deployment.environment.verifier import EnvironmentVerifier
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
 from reliamq.monitoring import Check, CheckContext
@@ -45,8 +45,8 @@ class Internals:
         return self._app._features.extensions
 
     @property
-    def environment(self) -> EnvironmentGuard:
-        return self._app._features.environment.guard
+    def environment(self) -> EnvironmentVerifier:
+        return self._app._features.environment.verifier
 
     @property
     def history(self) -> HistoryExtension:

@@ -59,8 +59,8 @@ COMMON_STEPS: Sequence[Step[EntryPoint]] = (
     Step("transactions", Role.APPLICATION, EntryPoint.open_transactions, is_traced=True),
     Step("connections", Role.PROCESS, EntryPoint.share_connections),
     # Before anything is declared. An application checks each mark in the step that first uses its server
-    Step("environment", Role.STANDALONE, lambda e: e.features.environment.guard.check_stores()),
-    Step("environment", Role.CHANGE, lambda e: e.features.environment.guard.check_change()),
+    Step("environment", Role.STANDALONE, lambda e: e.features.environment.verifier.check_stores()),
+    Step("environment", Role.CHANGE, lambda e: e.features.environment.verifier.check_change()),
     Step("schedule-topics", Role.PROCESS | Role.DECLARATION, EntryPoint.choose_schedule_topics),
     Step("schedule-topics", Role.QUERY, lambda e: e.features.schedule_owners.load()),
     # The broker's errors come before any table is created

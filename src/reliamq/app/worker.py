@@ -93,8 +93,8 @@ class Worker(EntryPoint):
         """Create the parts of the worker, without connecting. The topics of the schedules are known by now."""
         app = self.app
         self._settings = app.settings
-        self._environment = app._environment
-        self._registry = app._environment.registry_for_worker(self._select())
+        self._infrastructure = app._infrastructure
+        self._registry = app._infrastructure.registry_for_worker(self._select())
         self._registry.handlers = with_contexts(self._registry.handlers, app._session_factories)
         self._backend = with_external_topics(self.brokers.backend, self._registry.topics.values())
         self._brokers = brokers_of(self._backend)
@@ -115,7 +115,7 @@ class Worker(EntryPoint):
 
         self.context: WorkerContext = WorkerContext(
             settings=self._settings,
-            clock=self._environment.clock,
+            clock=self._infrastructure.clock,
             databases=self.databases,
             groups=self._registry.handlers.keys(),
             add_listener=self._listeners.append,
@@ -162,7 +162,7 @@ class Worker(EntryPoint):
         self.stack.push_async_callback(self._limiters.aclose)
         self.stack.enter_context(otel.quiet())
 
-        rate_limits = open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
+        rate_limits = open_rate_limit_store(self._settings, self._registry.all_handlers(), self._infrastructure.clock)
         self._rate_limits = await self.stack.enter_async_context(rate_limits)
 
     async def open_dead_letters(self) -> None:
@@ -212,7 +212,7 @@ class Worker(EntryPoint):
     async def _start_polling_pauses(self) -> None:
         """Poll the database for paused groups (C16). The same poll shows whether the database is reachable."""
         url = self._settings.database
-        if url is None or not self._environment.polls_pauses:
+        if url is None or not self._infrastructure.polls_pauses:
             return
 
         monitor = self._database_monitor
@@ -226,7 +226,7 @@ class Worker(EntryPoint):
         """Announce the messages that handlers add on the shared connection, which the poll for pauses keeps open."""
         settings = self._settings
         url = settings.database or ""
-        if not url.startswith("postgres") or self.databases.has_tenants or not self._environment.polls_pauses:
+        if not url.startswith("postgres") or self.databases.has_tenants or not self._infrastructure.polls_pauses:
             return
 
         from reliamq.outbox.wakeup import is_turned_off  # it loads SQLAlchemy
@@ -273,7 +273,7 @@ class Worker(EntryPoint):
             rate_limits=self._rate_limits,
             unknown_timeout=self._settings.worker.unknown_patience,
             is_external=is_external(self._backend, topic),
-            clock=self._environment.clock,
+            clock=self._infrastructure.clock,
             redact=Redactor(self._registry.redactors),
             peers=self.context.peers.get(key),
         )

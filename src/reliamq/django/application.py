@@ -62,17 +62,17 @@ class DjangoReliamq(Reliamq):
     @property
     def settings(self) -> Settings:
         """The settings, with the database that Django currently uses. During tests, that is the test database."""
-        environment = self._environment
-        if environment.keeps_database:
-            return environment.settings
+        infrastructure = self._infrastructure
+        if infrastructure.keeps_database:
+            return infrastructure.settings
 
-        if (url := database_url(connections[self.alias])) != environment.settings.database:
-            environment.settings = environment.settings.model_copy(update={"database": url})
-        return environment.settings
+        if (url := database_url(connections[self.alias])) != infrastructure.settings.database:
+            infrastructure.settings = infrastructure.settings.model_copy(update={"database": url})
+        return infrastructure.settings
 
     @settings.setter
     def settings(self, settings: Settings) -> None:
-        self._environment.settings = settings
+        self._infrastructure.settings = settings
 
     @property
     def _has_read_settings(self) -> bool:
@@ -86,7 +86,7 @@ class DjangoReliamq(Reliamq):
         """
         database = require_database(self.settings, "a table")
         tables = self.settings.tables
-        if not self._environment.keeps_database:
+        if not self._infrastructure.keeps_database:
             await check_migrated(database, tables, self.alias, self._features.tables(tables))
         await super().create_tables(tenant=tenant)  # validates them, and creates newer tables if permitted
 

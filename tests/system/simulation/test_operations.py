@@ -61,7 +61,7 @@ def test_the_simulation_finds_a_laptop_that_takes_orders_unnoticed(monkeypatch):
     async def read_no_relays(*_):
         return []
 
-    monkeypatch.setattr("reliamq.deployment.relays.guard.read_relays", read_no_relays)
+    monkeypatch.setattr("reliamq.deployment.relays.admission.read_relays", read_no_relays)
 
     assert is_found("false pass", "stray shop")
 

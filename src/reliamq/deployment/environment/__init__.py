@@ -4,7 +4,7 @@ A *mark* is the name of an environment, in a row of the lock table or in a serve
 
 | Before | Check |
 | --- | --- |
-| Declaring on a broker, opening the locks, a worker, a relay, an operator's change | `guard`, in the startup steps |
+| Declaring on a broker, opening the locks, a worker, a relay, an operator's change | `verifier`, in the startup steps |
 | Creating tables, and using a tenant | `reliamq.stores.lock_table.environment` |
 | A producer's first INSERT | `reliamq.database.schema.environment_mark` |
 | Background work on a broker that was down at startup | `reliamq.brokers.first_contact` |

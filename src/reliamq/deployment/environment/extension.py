@@ -11,8 +11,8 @@ from typing import cast
 
 import anyio
 
-from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.deployment.environment.servers import READ_SECONDS, all_brokers, describe_marks, read_marks
+from reliamq.deployment.environment.verifier import EnvironmentVerifier
 from reliamq.deployment.registry.sessions import has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension
 from reliamq.maintenance import Job, JobRun
@@ -34,11 +34,11 @@ class EnvironmentExtension(Extension):
     """Keeps an application off the servers of other environments.
 
     Attributes:
-        guard: The checks before a startup or a change.
+        verifier: The checks before a startup or a change.
     """
 
     def __init__(self, app: AppContext) -> None:
-        self.guard = EnvironmentGuard(app)
+        self.verifier = EnvironmentVerifier(app)
         self._app = app
         self._refusal: WrongEnvironment | None = None
 
@@ -61,7 +61,7 @@ class EnvironmentExtension(Extension):
     async def _recheck(self, scope: anyio.CancelScope, run: JobRun) -> None:
         # The running watcher of a broker compares the mark whenever it reads
         brokers = [cast("KeepsMetadata", broker) for broker in all_brokers(self._app) if has_metadata(broker)]
-        checks: list[Awaitable[object]] = [self.guard.check_database(), *map(read_current_snapshot, brokers)]
+        checks: list[Awaitable[object]] = [self.verifier.check_database(), *map(read_current_snapshot, brokers)]
 
         for result in await gather_results(asyncio.wait_for(check, READ_SECONDS) for check in checks):
             if isinstance(result, WrongEnvironment):

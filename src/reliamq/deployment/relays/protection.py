@@ -14,7 +14,7 @@ __all__ = ["OutboxProtection"]
 
 
 class OutboxProtection:
-    """Gives each relay its guard.
+    """Gives each relay its `RelayAdmission`.
 
     Attributes:
         is_recorded: False under `reliamq dev`, whose relay never counts as a production relay.
@@ -26,14 +26,14 @@ class OutboxProtection:
 
     @asynccontextmanager
     async def guarding(self, databases: Databases, jobs: list[Job]) -> AsyncIterator[None]:
-        """Let a relay in the block claim rows only while its guard admits it, and add the guard's job."""
-        from reliamq.deployment.relays.guard import RelayGuard
+        """Let a relay in the block claim rows only while it is admitted, and add the job that renews its record."""
+        from reliamq.deployment.relays.admission import RelayAdmission
         from reliamq.outbox.admission import admitted_by
 
-        guard = RelayGuard(self._app, is_recorded=self.is_recorded)
+        admission = RelayAdmission(self._app, is_recorded=self.is_recorded)
         if databases.has_outbox:
-            jobs.append(guard.job())
-        with admitted_by(guard.admit):
+            jobs.append(admission.job())
+        with admitted_by(admission.admit):
             yield
 
     @asynccontextmanager

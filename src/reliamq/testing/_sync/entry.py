@@ -21,7 +21,7 @@ from reliamq.runtime.signatures import signature_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.testing._sync.database import OwnDatabase, open_database
-from reliamq.testing._sync.plan import OwnEnvironment, OwnPlan, without_notifications
+from reliamq.testing._sync.plan import OwnInfrastructure, OwnPlan, without_notifications
 from reliamq.testing._sync.rows import NewRows, create_tables
 from reliamq.testing._sync.runner import Runner
 from reliamq.testing._sync.stage import SyncStage
@@ -128,11 +128,11 @@ def _staged(plan: OwnPlan, database: OwnDatabase | None) -> Iterator[SyncStage]:
                 "the test client, or use sync_fixture, and call reliamq.sync.close() after an earlier publish"
             )
 
-        # This environment applies until the harness opens, which most tests never need
+        # This infrastructure applies until the harness opens, which most tests never need
         backend = open_backend(f"memory://{uuid.uuid4().hex}", app.settings.backends)
-        environment = OwnEnvironment(without_notifications(app.settings), backend)
-        environment.own = database
-        stack.enter_context(app.running_in(environment))
+        infrastructure = OwnInfrastructure(without_notifications(app.settings), backend)
+        infrastructure.own = database
+        stack.enter_context(app.running_in(infrastructure))
 
         if database is not None:
             rows = NewRows(app, database)

@@ -12,7 +12,7 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Registry
-from reliamq.app.environment import Environment
+from reliamq.app.infrastructure import Infrastructure
 from reliamq.database.native import NativeSource
 from reliamq.handlers.handler import connection_class_of
 from reliamq.idempotency import TransactionGuard
@@ -31,7 +31,7 @@ from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.shared import SharedBroker
 from reliamq.testing.staging.surroundings import StagedSurroundings
 
-__all__ = ["NO_DATABASE", "OwnEnvironment", "OwnPlan", "without_notifications"]
+__all__ = ["NO_DATABASE", "OwnInfrastructure", "OwnPlan", "without_notifications"]
 
 T = TypeVar("T")
 NO_DATABASE = (
@@ -70,11 +70,13 @@ class OwnPlan(Plan):
         settings = without_notifications(await super()._test_settings(stack, broker))
         return settings if self.own is None else settings.model_copy(update={"tables": self.app.settings.tables})
 
-    def _create_environment(self, settings: Settings, backend: StagedBackend, clock: StageClock) -> StagedSurroundings:
-        environment = _StagedEnvironment(settings, backend, clock)
-        environment.own = self.own
-        environment.errors = self.errors
-        return environment
+    def _create_infrastructure(
+        self, settings: Settings, backend: StagedBackend, clock: StageClock
+    ) -> StagedSurroundings:
+        infrastructure = _StagedInfrastructure(settings, backend, clock)
+        infrastructure.own = self.own
+        infrastructure.errors = self.errors
+        return infrastructure
 
     def _create_outbox(self, engine: AsyncEngine, publisher: Publisher, clock: StageClock) -> StagedOutbox:
         if self.rows is None:
@@ -85,8 +87,8 @@ class OwnPlan(Plan):
 # --- transactions --------------------------------------------------------------------------------------------------
 
 
-class OwnEnvironment(Environment):
-    """An environment whose handlers and transaction blocks use the database `own`."""
+class OwnInfrastructure(Infrastructure):
+    """Infrastructure whose handlers and transaction blocks use the database `own`."""
 
     uses_application_engines = False  # the test may have another
     own: OwnDatabase | None = None
@@ -95,7 +97,7 @@ class OwnEnvironment(Environment):
         return _Databases(databases, self.own)
 
 
-class _StagedEnvironment(OwnEnvironment, StagedSurroundings):
+class _StagedInfrastructure(OwnInfrastructure, StagedSurroundings):
     keeps_database = True
     errors: list[tuple[Delivery, Exception]]
 

@@ -128,21 +128,21 @@ class _Trial:
             await story(stage)
         return self._reached
 
-    def _prepare(self, environment: StagedSurroundings) -> None:
-        environment.wrap = partial(self._instrument, environment)
+    def _prepare(self, infrastructure: StagedSurroundings) -> None:
+        infrastructure.wrap = partial(self._instrument, infrastructure)
 
-    def _instrument(self, environment: StagedSurroundings, handler: Handler) -> Handler:
+    def _instrument(self, infrastructure: StagedSurroundings, handler: Handler) -> Handler:
         if (call := call_of(handler)) is None:
-            return self._watch(environment, handler)
+            return self._watch(infrastructure, handler)
 
         # The handler continues the path of its call, so that it is not blamed for a call that is unsafe to repeat
         call_paths: list[Sequence[Cut]] = []
-        watched_call = replace(call, handler=self._watch(environment, call.handler, on_end=call_paths.append))
-        return replace(self._watch(environment, handler, earlier=lambda: call_paths[-1]), _call=watched_call)
+        watched_call = replace(call, handler=self._watch(infrastructure, call.handler, on_end=call_paths.append))
+        return replace(self._watch(infrastructure, handler, earlier=lambda: call_paths[-1]), _call=watched_call)
 
     def _watch(
         self,
-        environment: StagedSurroundings,
+        infrastructure: StagedSurroundings,
         handler: Handler,
         *,
         earlier: Callable[[], Sequence[Cut]] = tuple,
@@ -151,7 +151,7 @@ class _Trial:
         """Return a handler whose function is traced.
 
         Args:
-            environment: Has the fakes.
+            infrastructure: Has the fakes.
             handler: The handler, or its call.
             earlier: Returns the points that were passed before the function starts.
             on_end: Receives the points that were passed when the function has returned.
@@ -161,7 +161,7 @@ class _Trial:
         @contextmanager
         def crashing() -> Iterator[Watch]:
             path = list(earlier())
-            watch = Watch(function, environment.replaced.values(), partial(self._is_cut, handler.name, path))
+            watch = Watch(function, infrastructure.replaced.values(), partial(self._is_cut, handler.name, path))
             with _redeliver_after_crash(watch):
                 yield watch
             on_end(path)

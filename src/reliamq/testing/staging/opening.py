@@ -110,7 +110,7 @@ class Plan:
 
     @asynccontextmanager
     async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
-        """Yield a new harness. `prepare` may modify its environment before the application opens."""
+        """Yield a new harness. `prepare` may modify its infrastructure before the application opens."""
         check_time_runs()
         clock = StageClock(time.time() if self.start is None else self.start.timestamp())
         url = self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}"
@@ -152,12 +152,12 @@ class Plan:
             sandbox = TenantSandbox(app, str(settings.database), self._server, self.metadata)
             stack.push_async_callback(sandbox.aclose)
 
-            environment = self._create_environment(settings, backend, clock)
-            environment.tenants = sandbox.refresh
-            environment.delivers_twice = self.deliver_twice
+            infrastructure = self._create_infrastructure(settings, backend, clock)
+            infrastructure.tenants = sandbox.refresh
+            infrastructure.delivers_twice = self.deliver_twice
             if prepare is not None:
-                prepare(environment)
-            stack.enter_context(app.running_in(environment))
+                prepare(infrastructure)
+            stack.enter_context(app.running_in(infrastructure))
             ledger.add_groups(groups_by_topic(app))
 
             outbox: StagedOutbox | TenantOutboxes | None
@@ -167,10 +167,12 @@ class Plan:
                 outbox = await self._open_with_tenants(stack, clock, sandbox)
 
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
-            services.append(Service(environment, backend, worker, outbox, Published(app, ledger)))
-            yield Stage(app, environment, backend, clock, ledger, worker, outbox, services=services, add=add)
+            services.append(Service(infrastructure, backend, worker, outbox, Published(app, ledger)))
+            yield Stage(app, infrastructure, backend, clock, ledger, worker, outbox, services=services, add=add)
 
-    def _create_environment(self, settings: Settings, backend: StagedBackend, clock: StageClock) -> StagedSurroundings:
+    def _create_infrastructure(
+        self, settings: Settings, backend: StagedBackend, clock: StageClock
+    ) -> StagedSurroundings:
         return StagedSurroundings(settings, backend, clock)
 
     async def _test_settings(self, stack: AsyncExitStack, broker: SharedBroker) -> Settings:

@@ -66,7 +66,7 @@ class Stage:
     ) -> None:
         self.app = app
         self.patience = timedelta(seconds=60 if backend.capabilities.networked else 30)
-        self._environment = surroundings
+        self._infrastructure = surroundings
         self._backend = backend
         self._clock = clock
         self._ledger = ledger
@@ -110,17 +110,17 @@ class Stage:
         """
         names = [provided.__name__ for provided in self.app.provided]
         need(kind in self.app.provided, "replace: kind", f"a type that the application provides, {names}", kind)
-        self._environment.replaced[kind] = value
+        self._infrastructure.replaced[kind] = value
         self._worker.is_outdated = True
 
     @property
     def deliver_twice(self) -> bool:
         """Whether each message is delivered again after its handler has succeeded. A test may set it."""
-        return self._environment.delivers_twice
+        return self._infrastructure.delivers_twice
 
     @deliver_twice.setter
     def deliver_twice(self, twice: bool) -> None:
-        self._environment.delivers_twice = twice
+        self._infrastructure.delivers_twice = twice
 
     # --- actions ---------------------------------------------------------------------------------------------------
 

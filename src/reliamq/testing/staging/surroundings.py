@@ -1,4 +1,4 @@
-"""The environment of an application under test, which overrides dependencies and can deliver messages twice."""
+"""The infrastructure of an application under test, which overrides dependencies and can deliver messages twice."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
-from reliamq.app.environment import Environment
+from reliamq.app.infrastructure import Infrastructure
 from reliamq.app.registry import Registry
 from reliamq.handlers import Batch, Handler
 from reliamq.settings import Settings
@@ -19,8 +19,8 @@ from reliamq.testing.staging.subscription import CRASHED
 __all__ = ["StagedSurroundings"]
 
 
-class StagedSurroundings(Environment):
-    """The environment of an application under test.
+class StagedSurroundings(Infrastructure):
+    """The infrastructure of an application under test.
 
     Attributes:
         replaced: The values that override provided dependencies, by type.

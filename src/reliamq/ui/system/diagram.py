@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.monitoring.assessment import Level, rank, worst
-from reliamq.ui.system.layout import Arrangement, Slot, arrange
+from reliamq.ui.system.layout import Arrangement, Cell, arrange
 from reliamq.ui.system.results import GroupFlow, ServiceView, SystemView
 
 __all__ = ["Diagram", "build_diagram"]
@@ -108,8 +108,8 @@ class _Grid:
         self._step = min(2.0 * box_width, (WIDTH - MARGIN - ARC - box_width) / max(1, *layout.columns.values()))
 
     def corner(self, name: str) -> tuple[float, float]:
-        slot = (name, self.layout.columns[name])
-        return round(self._side(slot, is_right=False)), round(self.layout.tops[slot])
+        cell = (name, self.layout.columns[name])
+        return round(self._side(cell, is_right=False)), round(self.layout.tops[cell])
 
     def path(self, source: str, target: str, offset: float) -> str:
         start, *waypoints, end = self.layout.routes[source, target]
@@ -119,17 +119,17 @@ class _Grid:
         y = self.layout.tops[start] + HEADER_HEIGHT / 2 + (shift if end[1] < start[1] else 0)
         parts = [f"M{x:.0f} {y:.0f}"]
 
-        for slot in waypoints:
-            parts.append(_curve(x, y, self._side(slot, is_right=not is_forward), self.layout.tops[slot]))
-            x = self._side(slot, is_right=is_forward)
-            y = self.layout.tops[slot]
+        for cell in waypoints:
+            parts.append(_curve(x, y, self._side(cell, is_right=not is_forward), self.layout.tops[cell]))
+            x = self._side(cell, is_right=is_forward)
+            y = self.layout.tops[cell]
             parts.append(f"H{x:.0f}")
 
         parts.append(_curve(x, y, self._side(end, is_right=not is_forward), self.layout.tops[end] + offset + shift))
         return "".join(parts)
 
-    def _side(self, slot: Slot, *, is_right: bool) -> float:
-        return MARGIN + slot[1] * self._step + (self._box_width if is_right else 0)
+    def _side(self, cell: Cell, *, is_right: bool) -> float:
+        return MARGIN + cell[1] * self._step + (self._box_width if is_right else 0)
 
 
 def _curve(from_x: float, from_y: float, to_x: float, to_y: float) -> str:

@@ -12,23 +12,23 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import fmean
 
-__all__ = ["Arrangement", "Slot", "arrange"]
+__all__ = ["Arrangement", "Cell", "arrange"]
 
 GAP = 20
 SWEEPS = 4
 
 Edge = tuple[str, str]
-Slot = tuple[str, int]
+Cell = tuple[str, int]
 """A node and a column. In another column than the node's own, it is a waypoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arrangement:
-    """The column of each node, the top of each slot, and the slots along each edge, including both ends."""
+    """The column of each node, the top of each cell, and the cells along each edge, including both ends."""
 
     columns: Mapping[str, int]
-    tops: Mapping[Slot, float]
-    routes: Mapping[Edge, list[Slot]]
+    tops: Mapping[Cell, float]
+    routes: Mapping[Edge, list[Cell]]
     height: float
 
 
@@ -36,26 +36,26 @@ def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns
     """Lay out nodes with these heights. In a cycle, the edges with the least weight tend to point left."""
     columns = _assign_columns(sorted(heights), weights, max_columns)
     routes = _route(sorted(weights), columns)
-    sizes = {slot: 0 for route in routes.values() for slot in route}
+    sizes = {cell: 0 for route in routes.values() for cell in route}
     sizes |= {(node, column): heights[node] for node, column in columns.items()}
 
-    neighbors = defaultdict[Slot, set[Slot]](set)
+    neighbors = defaultdict[Cell, set[Cell]](set)
     for route in routes.values():
         for first, second in pairwise(route):
             neighbors[first].add(second)
             neighbors[second].add(first)
 
-    stacks = [sorted(slot for slot in sizes if slot[1] == column) for column in range(max(columns.values()) + 1)]
-    height = max(sum(sizes[slot] + GAP for slot in stack) for stack in stacks)
-    middles: dict[Slot, float] = {}
+    stacks = [sorted(cell for cell in sizes if cell[1] == column) for column in range(max(columns.values()) + 1)]
+    height = max(sum(sizes[cell] + GAP for cell in stack) for stack in stacks)
+    middles: dict[Cell, float] = {}
     for stack in stacks:
         middles |= _spread(stack, sizes, height)
 
-    for stack in [*stacks, *reversed(stacks)] * SWEEPS:  # moving each slot toward its neighbors removes most crossings
-        stack.sort(key=lambda slot: fmean(middles[other] for other in neighbors[slot] or [slot]))
+    for stack in [*stacks, *reversed(stacks)] * SWEEPS:  # moving each cell toward its neighbors removes most crossings
+        stack.sort(key=lambda cell: fmean(middles[other] for other in neighbors[cell] or [cell]))
         middles |= _spread(stack, sizes, height)
 
-    return Arrangement(columns, {slot: middle - sizes[slot] / 2 for slot, middle in middles.items()}, routes, height)
+    return Arrangement(columns, {cell: middle - sizes[cell] / 2 for cell, middle in middles.items()}, routes, height)
 
 
 def _assign_columns(nodes: Collection[str], weights: Mapping[Edge, int], max_columns: int) -> dict[str, int]:
@@ -83,7 +83,7 @@ def _most_upstream(nodes: Collection[str], weights: Mapping[Edge, int]) -> str:
     return min(nodes, key=lambda node: (received[node] > 0, not sent[node], received[node] - sent[node]))
 
 
-def _route(edges: Collection[Edge], columns: Mapping[str, int]) -> dict[Edge, list[Slot]]:
+def _route(edges: Collection[Edge], columns: Mapping[str, int]) -> dict[Edge, list[Cell]]:
     fan_out = Counter(source for source, _ in edges)
     fan_in = Counter(target for _, target in edges)
 
@@ -96,12 +96,12 @@ def _route(edges: Collection[Edge], columns: Mapping[str, int]) -> dict[Edge, li
     return routes
 
 
-def _spread(stack: Collection[Slot], sizes: Mapping[Slot, int], height: float) -> dict[Slot, float]:
-    """Return the middle of each slot in a column."""
-    gap = (height - sum(sizes[slot] for slot in stack)) / len(stack)
+def _spread(stack: Collection[Cell], sizes: Mapping[Cell, int], height: float) -> dict[Cell, float]:
+    """Return the middle of each cell in a column."""
+    gap = (height - sum(sizes[cell] for cell in stack)) / len(stack)
     middles = {}
     top = gap / 2
-    for slot in stack:
-        middles[slot] = top + sizes[slot] / 2
-        top += sizes[slot] + gap
+    for cell in stack:
+        middles[cell] = top + sizes[cell] / 2
+        top += sizes[cell] + gap
     return middles

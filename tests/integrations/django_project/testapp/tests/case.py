@@ -36,9 +36,9 @@ class Case(TransactionTestCase):
 
     def use_broker(self, url: str | None) -> None:
         self.enterContext(
-            mock.patch.object(app._environment, "settings", app.settings.model_copy(update={"broker": url}))
+            mock.patch.object(app._infrastructure, "settings", app.settings.model_copy(update={"broker": url}))
         )
-        self.enterContext(mock.patch.object(app._environment, "backend", url and open_backend(url, {})))
+        self.enterContext(mock.patch.object(app._infrastructure, "backend", url and open_backend(url, {})))
 
 
 def database_with(**values: object) -> mock._patch_dict:

@@ -16,7 +16,7 @@ from reliamq.stores import Databases
 from reliamq.tenancy import Tenants
 from reliamq.topics import Topic
 
-__all__ = ["Environment", "OnDemand"]
+__all__ = ["Infrastructure", "OnDemand"]
 
 
 class OnDemand(Protocol):
@@ -33,7 +33,7 @@ class OnDemand(Protocol):
         """Close the application, if it is open."""
 
 
-class Environment:
+class Infrastructure:
     """The settings, backend and clock of an application. The test harness substitutes its own.
 
     Args:

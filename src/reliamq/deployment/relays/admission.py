@@ -25,7 +25,7 @@ from reliamq.runtime.waits import Reason
 from reliamq.spi import ReliamqError
 from reliamq.stores import Databases
 
-__all__ = ["RelayGuard"]
+__all__ = ["RelayAdmission"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -35,7 +35,7 @@ TIMEOUT_SECONDS = 20.0
 REMINDER_SECONDS = 600.0
 
 
-class RelayGuard:
+class RelayAdmission:
     """The admission of one relay, or of the relays of all tenants. With `is_recorded` false, it writes nothing."""
 
     def __init__(self, app: AppContext, *, is_recorded: bool) -> None:

@@ -21,7 +21,7 @@ from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMet
 from reliamq.stores import Databases
 from reliamq.telemetry import otel
 
-__all__ = ["EnvironmentGuard"]
+__all__ = ["EnvironmentVerifier"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -30,7 +30,7 @@ class MarkUnavailable(BrokerUnavailable):
     """A broker responds, but its metadata does not."""
 
 
-class EnvironmentGuard:
+class EnvironmentVerifier:
     """The checks of one application. They change nothing, and raise WrongEnvironment or the error of an outage."""
 
     def __init__(self, app: AppContext) -> None:
