@@ -12,7 +12,7 @@ import anyio
 from reliamq.app.base import ApplicationBase, databases_of
 from reliamq.app.transactions import Sessions
 from reliamq.brokers import BrokerConnections, TopicPublisher, brokers_of
-from reliamq.brokers.verification import required_durability, verify_durability
+from reliamq.brokers.verification import verify_durability
 from reliamq.deployment.state.startup import StateStartup
 from reliamq.maintenance import Job
 from reliamq.monitoring.health import APPLICATION_LABEL
@@ -164,18 +164,12 @@ class EntryPoint:
         await (self.brokers.audit_required_broker() if is_application else self.brokers.audit_without_publishing())
 
     async def _audit_broker(self, name: str, backend: Backend) -> None:
-        settings = self.app.settings
         _, specs = brokers_of(self.app.backend).split(self.app.specs())[name or None]
+        label = f"broker '{name}'" if name else None
+        must_declare = self.role is Role.APPLICATION
 
         async with self.declaring(name, backend):
-            await verify_durability(
-                backend,
-                specs,
-                required_durability(backend, settings),
-                accepted=settings.accepted_findings,
-                label=f"broker '{name}'" if name else None,
-                must_declare=self.role is Role.APPLICATION,
-            )
+            await verify_durability(backend, specs, self.app.settings, label=label, must_declare=must_declare)
 
     @asynccontextmanager
     async def declaring(self, name: str | None, backend: Backend) -> AsyncIterator[None]:

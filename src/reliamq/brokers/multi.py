@@ -14,13 +14,12 @@ import anyio
 
 from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.dead_letters import open_dead_letters
-from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.relay import open_batch_router
 from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.brokers.storage import RoutingStorage
 from reliamq.brokers.subscription import open_deferred_subscription
-from reliamq.brokers.verification import default_durability, required_durability, verify_durability
+from reliamq.brokers.verification import default_durability, verify_durability
 from reliamq.runtime.masking import Masked
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
@@ -73,13 +72,7 @@ class MultiBroker:
 
         async def verify(name: str) -> None:
             broker = routes.brokers[name]
-            await require_checked(broker.backend)
-
-            specs = routes.specs_of(broker, get_specs())
-            required = required_durability(broker.backend, settings)
-            await verify_durability(
-                broker.backend, specs, required, accepted=settings.accepted_findings, label=str(broker)
-            )
+            await verify_durability(broker.backend, routes.specs_of(broker, get_specs()), settings, label=str(broker))
 
         brokers = {
             name: Broker(name, backend, DurabilityCheck(partial(verify, name))) for name, backend in backends.items()

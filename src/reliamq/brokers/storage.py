@@ -6,10 +6,9 @@ from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass
 
 from reliamq.brokers.routes import Broker, Routes
-from reliamq.brokers.verification import label_findings
-from reliamq.parts.rules import Audit
+from reliamq.brokers.verification import describe_failed_audit, label_findings
 from reliamq.runtime.tasks import gather_all
-from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec
+from reliamq.spi import BrokerUnavailable, Finding, NotPermitted, TopicSpec
 
 __all__ = ["RoutingStorage"]
 
@@ -37,12 +36,7 @@ class RoutingStorage:
             async with broker.backend.storage() as storage:
                 return label_findings(str(broker), await storage.audit(self.routes.specs_of(broker, topics)))
         except (BrokerUnavailable, NotPermitted) as error:
-            audit = Audit(Durability.REPLICATED)
-            problem = f"it could not be audited ({error})"
-            audit.unseen(
-                str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.", problem=problem
-            )
-            return audit.findings
+            return describe_failed_audit(str(broker), error)
 
 
 async def _gather_findings(operations: Iterable[Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:

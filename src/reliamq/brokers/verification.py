@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import os
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from reliamq.brokers.first_contact import require_checked
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.parts._finding_codes import Code, tag_of, worst_first
+from reliamq.parts.rules import Audit
 from reliamq.runtime.progress import reporting_progress
 from reliamq.settings import Settings
 from reliamq.spi import (
@@ -24,7 +26,7 @@ from reliamq.spi import (
     TopicSpec,
 )
 
-__all__ = ["default_durability", "label_findings", "required_durability", "verify_durability"]
+__all__ = ["default_durability", "describe_failed_audit", "label_findings", "required_durability", "verify_durability"]
 
 logger = logging.getLogger("reliamq")
 
@@ -53,9 +55,8 @@ def required_durability(backend: Backend, settings: Settings) -> Durability:
 async def verify_durability(
     backend: Backend,
     specs: Sequence[TopicSpec],
-    required: Durability,
+    settings: Settings,
     *,
-    accepted: Collection[str],
     label: str | None = None,
     is_quiet: bool = False,
     must_declare: bool = True,
@@ -65,8 +66,7 @@ async def verify_durability(
     Args:
         backend: The broker.
         specs: Its topics.
-        required: The durability that it must offer.
-        accepted: The setting `accepted_findings`.
+        settings: The application's settings, with the required durability and the accepted findings.
         label: What findings call it, such as `broker 'events'`, if the application has several brokers.
         is_quiet: Whether an earlier audit has already logged the findings.
         must_declare: If False, a user without the permission to declare relies on another process to do so.
@@ -74,6 +74,9 @@ async def verify_durability(
     Raises:
         DurabilityError: The broker is less durable than required.
     """
+    await require_checked(backend)
+
+    required = required_durability(backend, settings)
     subject = "the topics" if label is None else f"the topics of {label}"
     async with backend.storage() as storage:
         async with reporting_progress(f"step 1 of 2: declaring {subject}", logger.info):
@@ -93,7 +96,8 @@ async def verify_durability(
             probed = await storage.audit([TopicSpec("reliamq.durability", durability=required)])
             found += [finding for finding in probed if finding.severity is Severity.LOSES]
 
-    findings = apply_acceptance(dict.fromkeys(found if label is None else label_findings(label, found)), accepted)
+    labeled = found if label is None else label_findings(label, found)
+    findings = apply_acceptance(dict.fromkeys(labeled), settings.accepted_findings)
     unsafe = [finding for finding in findings if finding.severity is Severity.LOSES]
     if unsafe and required > Durability.DEVELOPMENT:
         raise DurabilityError(unsafe)
@@ -107,6 +111,14 @@ async def verify_durability(
 def label_findings(label: str, findings: Iterable[Finding]) -> Sequence[Finding]:
     """Prefix the subject of each finding with the label of its broker."""
     return [replace(finding, subject=f"{label}, {finding.subject}") for finding in findings]
+
+
+def describe_failed_audit(label: str, error: Exception) -> Sequence[Finding]:
+    """Return the findings for one of several brokers that could not be audited."""
+    audit = Audit(Durability.REPLICATED)
+    problem = f"it could not be audited ({error})"
+    audit.unseen(label, "durability", f"unknown ({error})", "Audit it again when it is available.", problem=problem)
+    return audit.findings
 
 
 def _log_findings(findings: Sequence[Finding]) -> None:

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, cast
 
 from reliamq.brokers.composite import MEMBER_LABELS, CompositeBackend, Source
-from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.multi import common_capabilities
 from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.subscription import open_deferred_subscription
@@ -120,13 +119,8 @@ class MigratingBackend(CompositeBackend):
 
     async def _verify(self, index: int) -> None:
         broker = self.brokers[index]
-        await require_checked(broker.backend)
-
-        required = required_durability(broker.backend, self._settings)
-        accepted = self._settings.accepted_findings
-        await verify_durability(
-            broker.backend, self.specs_for(broker), required, accepted=accepted, label=str(broker), is_quiet=True
-        )
+        specs = self.specs_for(broker)
+        await verify_durability(broker.backend, specs, self._settings, label=str(broker), is_quiet=True)
 
     def _adapt(self, broker: Broker, specs: Sequence[TopicSpec]) -> Sequence[TopicSpec]:
         """Give each topic the durability that it would have on this broker alone. `partitions=` is for the new one."""

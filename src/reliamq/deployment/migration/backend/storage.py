@@ -7,10 +7,9 @@ from dataclasses import dataclass
 
 from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.routes import Broker
-from reliamq.brokers.verification import label_findings
-from reliamq.parts.rules import Audit
+from reliamq.brokers.verification import describe_failed_audit, label_findings
 from reliamq.runtime.tasks import gather_results
-from reliamq.spi import BrokerUnavailable, Durability, Finding, Storage, TopicSpec
+from reliamq.spi import BrokerUnavailable, Finding, Storage, TopicSpec
 
 __all__ = ["MigratingStorage"]
 
@@ -47,18 +46,9 @@ class MigratingStorage:
 
         for broker, result in zip(self.brokers, results, strict=True):
             if isinstance(result, BrokerUnavailable) and not is_down:
-                findings += _unseen(broker, result)
+                findings += describe_failed_audit(str(broker), result)
             elif isinstance(result, BaseException):
                 raise result
             else:
                 findings += label_findings(str(broker), result)
         return findings
-
-
-def _unseen(broker: Broker, error: BrokerUnavailable) -> Sequence[Finding]:
-    audit = Audit(Durability.REPLICATED)
-    problem = f"it could not be audited ({error})"
-    audit.unseen(
-        str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.", problem=problem
-    )
-    return audit.findings
