@@ -21,6 +21,7 @@ __all__ = [
     "map_in_chunks",
     "run_concurrently",
     "run_shielded",
+    "run_until",
 ]
 
 logger = logging.getLogger("reliamq.backends")
@@ -99,6 +100,20 @@ async def run_concurrently(work: Iterable[Coroutine[Any, Any, None]]) -> None:
     except BaseException:
         await run_shielded(end_tasks(tasks))
         raise
+
+
+async def run_until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Run `work`, and cancel it when `stop` is set."""
+    working = asyncio.create_task(work)
+    stopping = asyncio.create_task(stop.wait())
+    try:
+        await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        with anyio.CancelScope(shield=True):
+            await end_tasks([working, stopping])
+
+    if not working.cancelled():
+        working.result()
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.wakeup import locate
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.runtime.tasks import background_tasks, end_tasks, run_until
 from reliamq.runtime.waits import Reason, Wait
 from reliamq.settings import Settings
 from reliamq.spi import Publisher
@@ -114,7 +114,8 @@ class TenantRelays:
 
         while not state.stop.is_set():
             try:
-                if await _prepare_unless_stopped(tenant_db, state.stop):
+                await run_until(state.stop, _prepare(tenant_db))
+                if not state.stop.is_set():
                     await self._relay(tenant_db, state, publisher)
             except Exception as error:  # one tenant's failure, such as a corrupt row, must not affect the others
                 logger.warning("tenant '%s': relay failed; retrying: %s", tenant_db.tenant.name, summarize_error(error))
@@ -176,24 +177,10 @@ class TenantRelays:
                 state.relay.wake()
 
 
-async def _prepare_unless_stopped(tenant_db: TenantDatabase, stop: anyio.Event) -> bool:
-    """Create a new tenant's tables and return True, or return False as soon as `stop` is set."""
-
-    async def prepare() -> None:
-        async with tenant_db.database.background_slots, asyncio.timeout(PREPARE_TIMEOUT_SECONDS):
-            await tenant_db.prepare()
-
-    preparing = asyncio.create_task(prepare())
-    stopping = asyncio.create_task(stop.wait())
-    try:
-        await asyncio.wait([preparing, stopping], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        with anyio.CancelScope(shield=True):
-            await end_tasks([preparing, stopping])
-
-    if not preparing.cancelled():
-        preparing.result()
-    return not stop.is_set()
+async def _prepare(tenant_db: TenantDatabase) -> None:
+    """Create a new tenant's tables."""
+    async with tenant_db.database.background_slots, asyncio.timeout(PREPARE_TIMEOUT_SECONDS):
+        await tenant_db.prepare()
 
 
 class _CombinedHealth(ComponentHealth):

@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Any
 
 import anyio
 
@@ -24,7 +23,7 @@ from reliamq.outbox.wakeup.forwarder import Forwarder
 from reliamq.runtime.backoff import with_jitter
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.runtime.tasks import background_tasks, run_until
 from reliamq.runtime.waits import Reason
 from reliamq.settings import TableSettings
 from reliamq.telemetry.health import ComponentHealth
@@ -67,14 +66,14 @@ async def run_when_elected(
         forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)
 
         async def end_term(has_ended: anyio.Event) -> None:
-            await _until(stop, election.wait_until_replaced())
+            await run_until(stop, election.wait_until_replaced())
             has_ended.set()
             await locks.release()  # a successor need not wait for the last batch
 
         try:
             while not stop.is_set():
                 async with forwarder.running():
-                    await _until(stop, election.wait_until_elected())
+                    await run_until(stop, election.wait_until_elected())
                 if stop.is_set():
                     return
 
@@ -159,17 +158,3 @@ class _Election:
             self.is_possible = False
             level = logging.INFO if isinstance(error, BehindPooler) else logging.WARNING
             logger.log(level, "cannot elect relays, so this one never stands by: %s", summarize_error(error))
-
-
-async def _until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Run `work`, and cancel it when `stop` is set."""
-    working = asyncio.create_task(work)
-    stopping = asyncio.create_task(stop.wait())
-    try:
-        await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        with anyio.CancelScope(shield=True):
-            await end_tasks([working, stopping])
-
-    if not working.cancelled():
-        working.result()
