@@ -1,4 +1,4 @@
-"""Selects parked rows in the database, so that commands can change them without loading them into memory."""
+"""Reads and changes parked rows. The database selects them, so that a change does not load them into memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,20 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, Select, Table, case, delete, func, null, select, type_coerce
+from sqlalchemy import (
+    ColumnElement,
+    Delete,
+    Select,
+    Table,
+    Update,
+    case,
+    delete,
+    func,
+    null,
+    select,
+    type_coerce,
+    update,
+)
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING
@@ -16,8 +29,10 @@ from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.positions import CHUNK
 from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.parts.paging import pages_of
 from reliamq.settings import TableSettings
 from reliamq.spi import ParkedRow
+from reliamq.spi.arguments import need
 from reliamq.topics.bodies import OmittedBody
 
 __all__ = ["ParkedRows", "Selection"]
@@ -42,7 +57,7 @@ class Selection:
 
 
 class ParkedRows:
-    """The parked rows of an outbox. In all methods, `message_ids=None` selects every id."""
+    """The parked rows of an outbox. In all methods, None selects every id or topic."""
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
         if engine.dialect.name != "sqlite":
@@ -57,7 +72,7 @@ class ParkedRows:
         (condition,) = self._conditions([message_id])
         return await self._read(self._select(row.body).where(condition))
 
-    async def oldest(self, limit: int, *, large_topics: Collection[str]) -> Sequence[ParkedRow]:
+    async def oldest(self, limit: int, *, large_topics: Collection[str] = ()) -> Sequence[ParkedRow]:
         """Return the oldest rows for a list.
 
         Args:
@@ -100,17 +115,32 @@ class ParkedRows:
 
         return Selection(counts, [message_id for message_id in message_ids or () if message_id not in found], latest)
 
-    async def purge(self, message_ids: Sequence[str] | None, topics: Collection[str], until: float) -> int:
-        """Delete the rows with these ids and topics that were parked no later than `until`, and return how many."""
-        row = self._table.c
-        deletion = delete(self._table).where(row.topic.in_(topics), row.parked_at <= until)
+    async def requeue(self, message_ids: Sequence[str] | None, topics: Collection[str] | None) -> int:
+        """Make the rows with these ids and topics pending again, and return how many."""
+        unpark = update(self._table).values(parked_at=None, attempts=0, available_at=0.0)
+        return await self._change(unpark, message_ids, topics)
 
-        deleted = 0
+    async def purge(
+        self, message_ids: Sequence[str] | None, topics: Collection[str] | None, until: float | None = None
+    ) -> int:
+        """Delete the rows with these ids and topics, unless they were parked after `until`, and return how many."""
+        deletion = delete(self._table)
+        if until is not None:
+            deletion = deletion.where(self._table.c.parked_at <= until)
+        return await self._change(deletion, message_ids, topics)
+
+    async def _change(
+        self, change: Update | Delete, message_ids: Sequence[str] | None, topics: Collection[str] | None
+    ) -> int:
+        if topics is not None:
+            change = change.where(self._table.c.topic.in_(topics))
+
+        changed = 0
         async with self._engine.begin() as connection:
             await set_idle_timeout(connection)
             for condition in self._conditions(message_ids):
-                deleted += (await connection.execute(deletion.where(condition))).rowcount
-        return deleted
+                changed += (await connection.execute(change.where(condition))).rowcount
+        return changed
 
     def _conditions(self, message_ids: Sequence[str] | None) -> Iterator[ColumnElement[bool]]:
         is_parked = self._table.c.parked_at.is_not(None)
@@ -118,9 +148,9 @@ class ParkedRows:
             yield is_parked
             return
 
-        unique = list(dict.fromkeys(message_ids))
-        for start in range(0, len(unique), CHUNK):
-            yield is_parked & self._table.c.message_id.in_(unique[start : start + CHUNK])
+        need(not isinstance(message_ids, str), "message_ids", "a list of ids, or None for all", message_ids)
+        for page in pages_of(list(dict.fromkeys(message_ids)), CHUNK):
+            yield is_parked & self._table.c.message_id.in_(page)
 
 
 def _parked_row(error: str | None, parked_at: float, values: list[Any]) -> ParkedRow:

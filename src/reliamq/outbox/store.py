@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from math import inf
 from typing import Any
 
@@ -30,13 +30,13 @@ from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
-from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
+from reliamq.outbox.parked import ParkedRows
+from reliamq.outbox.positions import remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import ReplayRequest, SentRows
 from reliamq.outbox.sequence import SequenceCheck
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.outbox.wakeup import is_woken, was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
@@ -75,7 +75,6 @@ class SqlOutboxStore:
     ) -> None:
         self._tables = outbox_tables(tables)
         self._rows = rows_of(self._tables)
-        self._row = self._tables.message.c
         self._claims = claims_on(engine, self._rows)
         self._open_reader = reader_of(engine)
 
@@ -93,6 +92,7 @@ class SqlOutboxStore:
         self._sent = SentRows(engine, self._tables, keep) if keep else None
         self._linger = Linger(engine.dialect.name, tables)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
+        self._parked = ParkedRows(engine, tables)
         self._clock_steps = ClockSteps(engine, self._tables)
         self._sequence = SequenceCheck(engine, self._tables)
 
@@ -369,7 +369,7 @@ class SqlOutboxStore:
         if self._sent is not None:
             await self._sent.check()
 
-        row = self._row
+        row = self._rows.row
         pending = self._rows.not_parked
         query = select(
             func.count(),
@@ -393,49 +393,17 @@ class SqlOutboxStore:
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
         """See `reliamq.spi.OutboxStore.parked`."""
-        row = self._row
-        query = (
-            select(row.error, row.parked_at, *self._rows.columns)
-            .where(row.parked_at.is_not(None))
-            .order_by(row.position)
-            .limit(limit)
-        )
-        async with self._reading.connect() as connection:
-            found = (await connection.execute(query)).all()
-
-        return [
-            ParkedRow(outbox_row(values), error or "", datetime.fromtimestamp(parked_at, UTC))
-            for error, parked_at, *values in found
-        ]
+        return await self._parked.oldest(limit)
 
     async def requeue(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
         """See `reliamq.spi.OutboxStore.requeue`."""
-        unpark = update(self._tables.message).values(parked_at=None, attempts=0, available_at=0.0)
-        requeued = await self._change_parked(unpark, message_ids, topics)
+        requeued = await self._parked.requeue(message_ids, topics)
         self._claims.reset()
         return requeued
 
     async def purge(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
         """See `reliamq.spi.OutboxStore.purge`."""
-        return await self._change_parked(delete(self._tables.message), message_ids, topics)
-
-    async def _change_parked(
-        self, change: Update | Delete, message_ids: Sequence[str] | None, topics: Collection[str] | None
-    ) -> int:
-        """Apply `change` to the parked rows with these ids and topics (None matches all), and return their number."""
-        row = self._row
-        change = change.where(row.parked_at.is_not(None))
-        if topics is not None:
-            change = change.where(row.topic.in_(topics))
-
-        statements = [change]
-        if message_ids is not None:
-            starts = range(0, len(message_ids), CHUNK)
-            statements = [change.where(row.message_id.in_(message_ids[start : start + CHUNK])) for start in starts]
-
-        async with self._engine.begin() as connection:
-            await set_idle_timeout(connection)
-            return sum([int((await connection.execute(statement)).rowcount) for statement in statements])
+        return await self._parked.purge(message_ids, topics)
 
     # --- sent rows -------------------------------------------------------------------------------------------------
 

@@ -602,6 +602,8 @@ async def test_purging_deletes_only_parked_rows(engine: AsyncEngine, store: SqlO
         parked = update(OutboxMessage).where(OutboxMessage.message_id.in_([one, two, three]))
         await connection.execute(parked.values(parked_at=now_seconds(), attempts=2, error="no"))
 
+    with pytest.raises(ConfigurationError, match="a list of ids"):
+        await store.purge(one)
     assert await store.purge([one, waiting, "unknown"]) == 1
     assert [row.row.message.id for row in await store.parked(limit=10)] == [two, three]
     assert await store.purge(None) == 2
