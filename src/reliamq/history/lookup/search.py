@@ -40,7 +40,7 @@ async def look_up(context: HistoryContext, query: str, *, tenant: str | None, li
     """See `reliamq.Reliamq.history`."""
     _check_arguments(query, limit)
     async with open_tracker(context) as tracker:
-        return await _Lookup(context, tracker, tenant, limit).run(Criteria.of_query(query))
+        return await _Lookup(tracker, tenant, limit).run(Criteria.of_query(query))
 
 
 def _check_arguments(query: object, limit: int) -> None:
@@ -55,8 +55,8 @@ def _check_arguments(query: object, limit: int) -> None:
 class _Lookup:
     """One lookup. A source that fails is left out with a note, unless it is the application's only database."""
 
-    def __init__(self, context: HistoryContext, tracker: Tracker, tenant: str | None, limit: int) -> None:
-        self._context = context
+    def __init__(self, tracker: Tracker, tenant: str | None, limit: int) -> None:
+        self._context = tracker.context
         self._tracker = tracker
         self._tenant = tenant
         self._limit = limit

@@ -9,8 +9,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass, field
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import NamedTuple
@@ -60,21 +59,21 @@ class _Key(NamedTuple):
     group: str
 
 
-@dataclass(slots=True)
 class _Counts:
     """The running totals of a group."""
 
-    service: str | None
-    missing: ReferenceList
-    dead: ReferenceList
-    first_unknown: ReferenceList
-    replay: ReplayCommand
-    unlisted: UnlistedMessages
-    diverged: DivergedMessages
-    states: Counter[GroupState] = field(default_factory=Counter)
-    unknown_reasons: dict[str, None] = field(default_factory=dict)
-    repaired: int = 0
-    records_retries: bool = True
+    def __init__(self, spool: Spool, key: _Key, service: str | None, replay: ReplayCommand) -> None:
+        self.service = service
+        self.replay = replay
+        self.missing = ReferenceList(spool)
+        self.dead = ReferenceList(spool)
+        self.first_unknown = ReferenceList(spool)
+        self.unlisted = UnlistedMessages(spool)
+        self.diverged = DivergedMessages(spool, *key)
+        self.states = Counter[GroupState]()
+        self.unknown_reasons: dict[str, None] = {}
+        self.repaired = 0
+        self.records_retries = True
 
     def list_unknown(self, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         """Remember the first rows that are unknown, and not diverged."""
@@ -111,14 +110,11 @@ class Reconciler:
         on_progress: Is called often, with a description of the progress.
     """
 
-    def __init__(
-        self, context: HistoryContext, tracker: Tracker, spool: Spool, *, skips_external: bool = False
-    ) -> None:
+    def __init__(self, tracker: Tracker, *, skips_external: bool = False) -> None:
         self.open_since: dict[str | None, float] = {}
         self.on_progress: Callable[[str], None] = lambda _: None
-        self._context = context
+        self._context = tracker.context
         self._tracker = tracker
-        self._spool = spool
         self._skips_external = skips_external
 
         self._counts: dict[_Key, _Counts] = {}
@@ -239,12 +235,7 @@ class Reconciler:
         key = _Key(tenant, topic, group)
         if key not in self._counts:
             replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
-            unlisted = UnlistedMessages(self._spool)
-            diverged = DivergedMessages(self._spool, *key)
-            missing = ReferenceList(self._spool)
-            dead = ReferenceList(self._spool)
-            first_unknown = ReferenceList(self._spool)
-            self._counts[key] = _Counts(service, missing, dead, first_unknown, replay, unlisted, diverged)
+            self._counts[key] = _Counts(self._tracker.spool, key, service, replay)
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
@@ -547,9 +538,8 @@ def _as_unix_time(moment: Moment, now: float) -> float:
 @asynccontextmanager
 async def open_reconciler(context: HistoryContext) -> AsyncIterator[Reconciler]:
     """Yield a new reconciliation, which connects on first use."""
-    with closing(Spool()) as spool:
-        async with open_tracker(context, spool) as tracker:
-            yield Reconciler(context, tracker, spool)
+    async with open_tracker(context, is_bulk=True) as tracker:
+        yield Reconciler(tracker)
 
 
 async def reconcile(

@@ -46,7 +46,7 @@ async def find_repeats(
 
     reasons: dict[int, str] = {}
     async with open_tracker(context) as tracker:
-        check = _RepeatCheck(context, tracker)
+        check = _RepeatCheck(tracker)
         for (kind, group), indexes in indexes_by_kind.items():
             for start in range(0, len(indexes), PAGE):
                 page = indexes[start : start + PAGE]
@@ -65,8 +65,8 @@ def _due_at(message: Message) -> float:
 class _RepeatCheck:
     """Without a database, it goes by the application's settings, so that the dead-letter queue does not need one."""
 
-    def __init__(self, context: HistoryContext, tracker: Tracker) -> None:
-        self._context = context
+    def __init__(self, tracker: Tracker) -> None:
+        self._context = tracker.context
         self._tracker = tracker
         self._unreadable: set[str | None] = set()  # tenants
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.resending.commands import ReplayCommand
@@ -20,7 +20,7 @@ from reliamq.history.tracking.decision import Sending
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import DATABASE_ERRORS
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
-from reliamq.history.tracking.spool import ReferenceList, Spool
+from reliamq.history.tracking.spool import ReferenceList
 from reliamq.history.tracking.tracker import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.outbox.sent import ReplayRequest
 from reliamq.runtime.errors import summarize_error
@@ -44,15 +44,12 @@ class OutboxReplay:
         can_broadcast: Whether it would be harmless to send every row to every group.
     """
 
-    def __init__(
-        self, context: HistoryContext, tracker: Tracker, spool: Spool, tenant: str | None, request: ReplayRequest
-    ) -> None:
+    def __init__(self, tracker: Tracker, tenant: str | None, request: ReplayRequest) -> None:
         self.on_progress: Callable[[str], None] = lambda _: None
         self.failures: list[str] = []
         self.can_broadcast = request.group is None
-        self._context = context
+        self._context = tracker.context
         self._tracker = tracker
-        self._spool = spool
         self._tenant = tenant
         self._request = request
 
@@ -60,8 +57,8 @@ class OutboxReplay:
         self._confirmations: dict[tuple[str, str], ReplayCommand] = {}  # they send the messages that may repeat
         self._notes: dict[str, None] = {}
         self._described: set[Group] = set()
-        self._planned_rows = ReferenceList(spool)
-        self._sent_rows = ReferenceList(spool)
+        self._planned_rows = ReferenceList(tracker.spool)
+        self._sent_rows = ReferenceList(tracker.spool)
 
     @property
     def plans(self) -> Sequence[Plan]:
@@ -193,7 +190,8 @@ class OutboxReplay:
 
     def _plan_of(self, topic: str, group: str) -> Plan:
         if (topic, group) not in self._plans:
-            self._plans[topic, group] = Plan(topic, group, self._request.allow_repeats, ReferenceList(self._spool))
+            to_send = ReferenceList(self._tracker.spool)
+            self._plans[topic, group] = Plan(topic, group, self._request.allow_repeats, to_send)
             self._confirmations[topic, group] = ReplayCommand(self._tenant, topic, group)
         return self._plans[topic, group]
 
@@ -245,6 +243,5 @@ async def open_replay(
     context: HistoryContext, tenant: str | None, request: ReplayRequest
 ) -> AsyncIterator[OutboxReplay]:
     """Yield a new replay, which connects on first use."""
-    with closing(Spool()) as spool:
-        async with open_tracker(context, spool) as tracker:
-            yield OutboxReplay(context, tracker, spool, tenant, request)
+    async with open_tracker(context, is_bulk=True) as tracker:
+        yield OutboxReplay(tracker, tenant, request)

@@ -9,7 +9,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass, field
 
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -19,7 +18,6 @@ from reliamq.history.retention.holds import Hold, HoldFinder, Need
 from reliamq.history.storage.store import RESTART_SECONDS
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
-from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import PAGE, Tracker, open_tracker
 from reliamq.maintenance import Job, JobRun
 from reliamq.outbox.admission import may_expire_rows
@@ -74,15 +72,14 @@ class _Expiry:
         started_at = time.monotonic()
         totals = _Totals()
 
-        with closing(Spool()) as spool:
-            async with open_tracker(self._context, spool, run.databases) as tracker:
-                tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
-                for tenant in await tracker.sources.tenants():
-                    run.record_progress()
-                    try:
-                        await self._expire(run, tracker, tenant, totals)
-                    except Exception as error:  # one tenant's failure must not affect the others
-                        run.record_error(error, tenant)
+        async with open_tracker(self._context, run.databases, is_bulk=True) as tracker:
+            tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
+            for tenant in await tracker.sources.tenants():
+                run.record_progress()
+                try:
+                    await self._expire(run, tracker, tenant, totals)
+                except Exception as error:  # one tenant's failure must not affect the others
+                    run.record_error(error, tenant)
 
         restarts = self._find_restarts(tracker, started_at)
         for hold, count in totals.reasons.items():
@@ -117,7 +114,7 @@ class _Expiry:
         if (cutoff := await table.expired_before()) is None or not await may_expire_rows():
             return
 
-        finder = HoldFinder(self._context, tracker, self._warn)
+        finder = HoldFinder(tracker, self._warn)
         async for rows in read_sent_rows(source, 0.0, cutoff, with_creation_time=False):
             try:
                 holds = await finder.find(rows, tenant, cutoff)

@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from reliamq.brokers.backlog import UnknownBacklog
 from reliamq.brokers.groups import Unavailable
-from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
 from reliamq.history.tracking.decision import EXPIRED, MAYBE_PENDING, Sending, Verdict, unknown
 from reliamq.history.tracking.groups import Group
@@ -51,8 +50,7 @@ RECENTLY_HANDLED = Hold(Need.AFTER_RESTORE)
 class HoldFinder:
     """Checks expired rows as reconciliation does. `warn` is told about rows that expire although they may be needed."""
 
-    def __init__(self, context: HistoryContext, tracker: Tracker, warn: Callable[[str], None]) -> None:
-        self._context = context
+    def __init__(self, tracker: Tracker, warn: Callable[[str], None]) -> None:
         self._tracker = tracker
         self._warn = warn
 
@@ -65,7 +63,7 @@ class HoldFinder:
         held = defaultdict[Hold, list[SentRow]](list)
 
         for kind, its_rows in by_kind(rows, tenant).items():
-            if self._context.is_external(kind.topic):  # no check can ever decide its messages
+            if self._tracker.context.is_external(kind.topic):  # no check can ever decide its messages
                 continue
 
             # A server that cannot be read may know further groups

@@ -10,7 +10,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -132,16 +132,19 @@ class Tracker:
     error of the application's own database is raised. Other errors make states unknown, and appear in `gaps`.
 
     Attributes:
+        context: The application.
         sources: The databases.
         observer: Reads the broker.
+        spool: Holds long lists of messages until the tracker is closed. Its file is created on first use.
         created_at: The local time before its first read.
     """
 
-    def __init__(self, context: HistoryContext, sources: Sources, observer: Observer) -> None:
+    def __init__(self, context: HistoryContext, sources: Sources, observer: Observer, spool: Spool) -> None:
+        self.context = context
         self.sources = sources
         self.observer = observer
+        self.spool = spool
         self.created_at = time.monotonic()
-        self._context = context
         self._readers: dict[tuple[str | None, str | None], ServiceReader] = {}  # by service and tenant
         self._readers_by_tenant: dict[str | None, Sequence[ServiceReader]] = {}
         self._groups: dict[tuple[str | None, str], Sequence[Group]] = {}  # by tenant and topic
@@ -216,7 +219,7 @@ class Tracker:
     async def loss_readers(self, tenant: str | None) -> Sequence[ServiceReader]:
         """Return `readers`, and for a tenant also the main database, in which the losses of brokers are recorded."""
         readers = await self.readers(tenant)
-        if tenant is None or self._context.settings.database is None:
+        if tenant is None or self.context.settings.database is None:
             return readers
 
         main = await self._main_reader()
@@ -237,8 +240,8 @@ class Tracker:
         if (tenant, topic) not in self._groups:
             listing = await self.listing(topic)
             readers = await self.readers(tenant)
-            groups = find_groups(self._context, topic, readers, listing.names)
-            self._groups[tenant, topic] = await without_retired(self._context, topic, groups, readers)
+            groups = find_groups(self.context, topic, readers, listing.names)
+            self._groups[tenant, topic] = await without_retired(self.context, topic, groups, readers)
         return self._groups[tenant, topic]
 
     async def deploys(self, tenant: str | None) -> Deploys:
@@ -253,8 +256,8 @@ class Tracker:
     async def listing(self, topic: str) -> GroupListing:
         """Return the groups that the broker has for a topic. One request covers the application's topics there."""
         if topic not in self._listings:
-            brokers = self._context.brokers
-            candidates = sorted({topic, *self._context.topics} - self._listings.keys())
+            brokers = self.context.brokers
+            candidates = sorted({topic, *self.context.topics} - self._listings.keys())
             topics = [name for name in candidates if brokers.backend_for(name) is brokers.backend_for(topic)]
             self._listings |= await list_groups(brokers, topics)
         return self._listings[topic]
@@ -264,7 +267,7 @@ class Tracker:
         listing = await self.listing(topic)
         groups = await self.groups(tenant, topic)
         unchecked = list(unlisted_groups(topic, listing))
-        if not groups and not self._context.is_external(topic):
+        if not groups and not self.context.is_external(topic):
             unchecked.append(UncheckedGroup(topic, None, NO_GROUP.detail))
 
         for group in groups:
@@ -285,7 +288,7 @@ class Tracker:
 
     async def _lease_reader(self, reader: ServiceReader) -> ServiceReader:
         """Return the database with the leases of the handlers that have their inbox in `reader`."""
-        settings = self._context.settings
+        settings = self.context.settings
         if reader.source.service is not None or reader.source.tenant is None or settings.database is None:
             return reader
 
@@ -470,18 +473,19 @@ def _describe_missing_tables(reader: ServiceReader) -> str:
 
 @asynccontextmanager
 async def open_tracker(
-    context: HistoryContext, spool: Spool | None = None, databases: Databases | None = None
+    context: HistoryContext, databases: Databases | None = None, *, is_bulk: bool = False
 ) -> AsyncIterator[Tracker]:
     """Yield a tracker, which connects on first use.
 
     Args:
         context: The application, which need not be open.
-        spool: If given, each group is observed on the broker only once in each round, and its dead letters are kept
-            there. That suits many pages of messages.
         databases: The open databases of a maintenance job. By default, the tracker has its own.
+        is_bulk: Observe each group on the broker only once in each round, and keep its dead letters in the spool.
+            That suits many pages of messages.
     """
     async with AsyncExitStack() as stack:
+        spool = stack.enter_context(closing(Spool()))
         databases = databases or await stack.enter_async_context(context.databases())
         sources = await stack.enter_async_context(open_sources(databases))
         backlogs = BacklogReader(context.brokers, context.specs)
-        yield Tracker(context, sources, Observer(context, backlogs, spool))
+        yield Tracker(context, sources, Observer(context, backlogs, spool if is_bulk else None), spool)

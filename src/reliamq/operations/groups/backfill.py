@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from reliamq.app import Internals
@@ -13,7 +13,7 @@ from reliamq.history.resending.policies import Choice, Decision, choose_for_back
 from reliamq.history.resending.resender import Resender
 from reliamq.history.tracking.decision import Sending
 from reliamq.history.tracking.groups import Group
-from reliamq.history.tracking.spool import MessageList, ReferenceList, Spool, SpooledMessage
+from reliamq.history.tracking.spool import MessageList, ReferenceList, SpooledMessage
 from reliamq.history.tracking.tracker import Kind, Tracker, divide_by_kind, open_tracker
 from reliamq.operations.groups.inventory import Inventory
 from reliamq.operations.groups.past_messages import PastMessages, read_log, read_outboxes
@@ -46,20 +46,14 @@ class Backfill:
     """
 
     def __init__(
-        self,
-        inventory: Inventory,
-        request: BackfillRequest,
-        tracker: Tracker,
-        spool: Spool,
-        on_progress: Callable[[str], None],
+        self, inventory: Inventory, request: BackfillRequest, tracker: Tracker, on_progress: Callable[[str], None]
     ) -> None:
         self.plans: list[Plan] = []
         self.past: dict[str, PastMessages] = {}
         self._inventory = inventory
-        self._context = Internals(inventory.app).history.snapshot()
+        self._context = tracker.context
         self._request = request
         self._tracker = tracker
-        self._spool = spool
         self._on_progress = on_progress
         self._resenders: list[Resender] = []
 
@@ -83,7 +77,7 @@ class Backfill:
         found = [(topic, backend, self._has_log(topic, backend)) for topic, backend in await self._find_topics()]
 
         for topic, backend, has_log in found:
-            past = PastMessages(topic, request.group, request.since, request.until, MessageList(self._spool))
+            past = PastMessages(topic, request.group, request.since, request.until, MessageList(self._tracker.spool))
             if has_log:
                 await read_log(self._inventory, backend, past, self._on_progress)
             else:
@@ -126,7 +120,7 @@ class Backfill:
         )
 
     async def _plan_topic(self, topic: str, messages: MessageList) -> Plan:
-        plan = Plan(topic, self._request.group, self._request.allow_repeats, ReferenceList(self._spool))
+        plan = Plan(topic, self._request.group, self._request.allow_repeats, ReferenceList(self._tracker.spool))
         databases = self._context.databases()
         tenants = {None, *await self._tracker.sources.tenants()}
         checked = 0
@@ -180,6 +174,5 @@ async def open_backfill(
     inventory: Inventory, request: BackfillRequest, on_progress: Callable[[str], None]
 ) -> AsyncIterator[Backfill]:
     """Yield a new backfill, which connects on first use."""
-    with closing(Spool()) as spool:
-        async with open_tracker(Internals(inventory.app).history.snapshot(), spool) as tracker:
-            yield Backfill(inventory, request, tracker, spool, on_progress)
+    async with open_tracker(Internals(inventory.app).history.snapshot(), is_bulk=True) as tracker:
+        yield Backfill(inventory, request, tracker, on_progress)

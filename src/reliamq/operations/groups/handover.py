@@ -403,7 +403,7 @@ class QueueHandover(Handover):
 
             async def find_settled(deliveries: Sequence[Delivery]) -> Collection[int]:
                 messages = [delivery.message for delivery in deliveries]
-                recorded = await find_recorded(history, tracker, context.old, messages, context.leases)
+                recorded = await find_recorded(tracker, context.old, messages, context.leases)
                 context.on_progress(f"topic '{self.topic}': skipped {skipper.skipped} settled messages")
                 return {
                     index

@@ -144,7 +144,7 @@ class Restoration:
 
             async def find_finished(deliveries: Sequence[Delivery]) -> Collection[int]:
                 messages = [delivery.message for delivery in deliveries]
-                recorded = await find_recorded(history, tracker, self._group, messages, leases=None)
+                recorded = await find_recorded(tracker, self._group, messages, leases=None)
                 self._on_progress(f"topic '{topic}': skipped {skipper.skipped} finished messages")
                 since = position.since.timestamp()
                 return {

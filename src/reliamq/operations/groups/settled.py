@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from reliamq.history.context import HistoryContext
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import summarize_events
 from reliamq.history.tracking.tracker import Tracker, divide_by_kind
@@ -15,19 +14,19 @@ __all__ = ["find_recorded"]
 
 
 async def find_recorded(
-    history: HistoryContext, tracker: Tracker, name: str, messages: Sequence[Message], leases: LeaseCopier | None
+    tracker: Tracker, name: str, messages: Sequence[Message], leases: LeaseCopier | None
 ) -> Collection[int]:
     """Return the indexes of the messages that a group has handled, or whose dead letters were dropped."""
     tenants = {None, *await tracker.sources.tenants()}
 
     recorded: set[int] = set()
-    for kind, indexes in divide_by_kind(history.databases(), messages).items():
+    for kind, indexes in divide_by_kind(tracker.context.databases(), messages).items():
         if kind.tenant not in tenants:
             continue
 
         ids = [messages[index].id for index in indexes]
         readers = await tracker.readers(kind.tenant)
-        group = Group(history, kind.topic, name, readers)
+        group = Group(tracker.context, kind.topic, name, readers)
         group.readers = [reader for reader in readers if reader.source.service is None]
 
         found = set(await tracker.handled(group, kind, ids))

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.brokers.groups import UncheckedGroup
-from reliamq.history.context import HistoryContext
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.tracker import Tracker
 from reliamq.stores.group_table.recording import discovered_group
@@ -33,8 +32,9 @@ class Coverage:
     observations: Mapping[str, ObservedTopic]
 
 
-async def observe_groups(context: HistoryContext, tracker: Tracker, source: Source, now: float) -> bool:
+async def observe_groups(tracker: Tracker, source: Source, now: float) -> bool:
     """Record the current groups and handlers before a round. Return whether the earlier results have left some out."""
+    context = tracker.context
     deploys = await tracker.deploys(source.tenant)
     every = context.settings.reconcile.every.total_seconds()
     topics = [topic for topic in {*context.topics, *deploys.topics} if not context.is_external(topic)]

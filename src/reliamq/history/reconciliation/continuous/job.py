@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from datetime import timedelta
-from functools import partial
 
 from reliamq.brokers.groups import describe_unchecked
 from reliamq.history.context import HistoryContext
@@ -15,10 +13,8 @@ from reliamq.history.reconciliation.continuous.restarts import Restarts
 from reliamq.history.reconciliation.continuous.rounds import Round
 from reliamq.history.reconciliation.continuous.storage import Stored, load_progress, status_of, store_progress
 from reliamq.history.reconciliation.continuous.unknown_log import UnknownLog
-from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
-from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import Tracker, open_tracker
 from reliamq.maintenance import Job, JobRun
 from reliamq.runtime.errors import summarize_error
@@ -57,22 +53,20 @@ class _Rounds:
 
     async def check_all(self, run: JobRun) -> float:
         """Run a round for each outbox that is due, and return the seconds to pause."""
-        with closing(Spool()) as spool:
-            async with open_tracker(self._context, spool, run.databases) as tracker:
-                tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
-                create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
-                tenants = await tracker.sources.tenants()
-                self._interval = self._interval_for(len(tenants))
-                has_new_status = False
-                for tenant in tenants:
-                    run.record_progress()
-                    try:
-                        has_new_status |= await self._check(tenant, tracker, create_reconciler)
-                    except Exception as error:  # one tenant's failure must not affect the others
-                        run.record_error(_with_remedy(error), tenant)
+        async with open_tracker(self._context, run.databases, is_bulk=True) as tracker:
+            tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
+            tenants = await tracker.sources.tenants()
+            self._interval = self._interval_for(len(tenants))
+            has_new_status = False
+            for tenant in tenants:
+                run.record_progress()
+                try:
+                    has_new_status |= await self._check(tenant, tracker)
+                except Exception as error:  # one tenant's failure must not affect the others
+                    run.record_error(_with_remedy(error), tenant)
 
-                if tracker.gaps and (has_new_status or run.errors):
-                    self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
+            if tracker.gaps and (has_new_status or run.errors):
+                self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
 
         pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
         return max(self._interval, pause)
@@ -83,7 +77,7 @@ class _Rounds:
             return settings.every.total_seconds()
         return max(settings.every.total_seconds(), min(SECONDS_PER_TENANT * outboxes, MAX_PAUSE_SECONDS))
 
-    async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> bool:
+    async def _check(self, tenant: str | None, tracker: Tracker) -> bool:
         """Run a round if one is due, and return whether it has stored a status."""
         source = await tracker.sources.own(tenant)
         if not self._is_due(await load_progress(source)):
@@ -99,14 +93,11 @@ class _Rounds:
                 return False
 
             stored = await load_progress(source)
-            return self._is_due(stored) and await self._run_round(source, stored, tracker, create_reconciler)
+            return self._is_due(stored) and await self._run_round(source, stored, tracker)
 
-    async def _run_round(
-        self, source: Source, stored: Stored, tracker: Tracker, create_reconciler: Callable[[], Reconciler]
-    ) -> bool:
-        settings = self._context.settings
-        current = Round(settings, source, tracker, create_reconciler, stored.progress, stored.now, self._unknown_log)
-        await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
+    async def _run_round(self, source: Source, stored: Stored, tracker: Tracker) -> bool:
+        current = Round(source, tracker, stored.progress, stored.now, self._unknown_log)
+        await current.run(has_new_consumers=await observe_groups(tracker, source, stored.now))
         coverage = await current.coverage()
 
         restarts = Restarts(tracker, stored, self._interval)

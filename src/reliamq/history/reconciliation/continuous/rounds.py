@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
@@ -29,7 +29,6 @@ from reliamq.history.tracking.tracker import Tracker
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.runtime.backoff import exponential_delay
-from reliamq.settings import Settings
 
 __all__ = ["Round"]
 
@@ -76,10 +75,8 @@ class Round:
     """Advances the progress of one outbox. The caller holds its lock, and stores `progress` afterwards.
 
     Args:
-        settings: The application's settings.
         source: The outbox.
         tracker: Reads the databases and the broker.
-        create_reconciler: Returns a new reconciler on that tracker.
         progress: The state after the last round, or None. It is not changed.
         now: The time of the outbox's database.
         unknown_log: Logs unknown messages. It outlives the round.
@@ -93,18 +90,16 @@ class Round:
 
     def __init__(
         self,
-        settings: Settings,
         source: Source,
         tracker: Tracker,
-        create_reconciler: Callable[[], Reconciler],
         progress: ReconciliationProgress | None,
         now: float,
         unknown_log: UnknownLog,
     ) -> None:
+        settings = tracker.context.settings
         self._unknown_log = unknown_log
         self._source = source
         self._tracker = tracker
-        self._create_reconciler = create_reconciler
         self._may_repair = settings.reconcile.repair
         self._every = settings.reconcile.every.total_seconds()
         self._now = now
@@ -145,7 +140,7 @@ class Round:
         for budget in (replace(RECHECK, name="missing", state="missing"), RECHECK, UNKNOWN, SWEEP):
             await self._check_again(budget, new_rows)
 
-        reconciler = self._create_reconciler()
+        reconciler = Reconciler(self._tracker, skips_external=True)
         counted = await count_unlisted_losses(self.progress, reconciler, self._tracker.observer, tenant)
         if counted is not None:
             self._log(counted, is_news=not had_missing, was_repaired=False)
@@ -283,7 +278,7 @@ class Round:
         if not size:
             return Segment(old.start, end)
 
-        reconciler = self._create_reconciler()
+        reconciler = Reconciler(self._tracker, skips_external=True)
         await reconciler.check(_as_datetime(old.start), _as_datetime(end), self._source.tenant)
         if repair and self.restores.presumes_loss(old):
             reconciler.presume_losses(is_loss_known=True)
