@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import fields
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.lookup.database import DatabaseSearch
@@ -13,21 +14,9 @@ from reliamq.history.storage.sources import RemoteSource, Source
 
 __all__ = ["DashboardSearch", "Search", "answer_search"]
 
-COMMON_FIELDS = (
-    "id",
-    "topic",
-    "type",
-    "state",
-    "tenant",
-    "correlation_id",
-    "causation_id",
-    "created_at",
-    "due_at",
-    "sent_at",
-    "parked_at",
-    "error",
-)
-"""The fields that are the same in `FoundMessage` and `MessageHistory`."""
+_FOUND_FIELDS = {field.name for field in fields(FoundMessage)}
+COMMON_FIELDS = [field.name for field in fields(MessageHistory) if field.name in _FOUND_FIELDS and field.name != "key"]
+"""The fields that are the same in `FoundMessage` and `MessageHistory`. The key is hexadecimal in one of them."""
 
 
 class DashboardSearch:

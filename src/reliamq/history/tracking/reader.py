@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import astuple
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
@@ -34,17 +34,11 @@ SERVICE_TIMEOUT_SECONDS = 30.0
 """Another service's database counts as unreachable if a query takes longer."""
 
 
-class EventRow(NamedTuple):
-    """A row of `reliamq_history_event`. `offset` is the difference between its database's clock and local time."""
+@dataclass(frozen=True, slots=True)
+class EventRow(StoredEvent):
+    """A stored event with `offset`, the difference between its database's clock and local time."""
 
-    message_id: str
-    message_type: str
-    event: str
-    happened_at: float
-    attempt: int | None
-    retry_at: float | None
-    detail: str | None
-    offset: float
+    offset: float = field(compare=False)
 
 
 class ServiceReader:
@@ -130,7 +124,7 @@ class ServiceReader:
     async def events(self, topic: str, group: str, ids: Sequence[str]) -> Sequence[EventRow]:
         """Return the events of these messages in a group, including those of kinds that this version does not know."""
         records: Sequence[StoredEvent] = await self._read(lambda: self._store.events(topic, group, ids), ())
-        return [EventRow._make((*astuple(record), self.offset)) for record in records]
+        return [EventRow(**asdict(record), offset=self.offset) for record in records]
 
     async def last_loss_at(self) -> float | None:
         """Return when the service last noticed a loss, by the database's clock, or None."""

@@ -433,7 +433,7 @@ class Tracker:
                     continue
 
                 rows = events[row.message_id]
-                if all(row[:-1] != other[:-1] for other in rows):  # two services may name the same tables
+                if row not in rows:  # two services may name the same tables
                     rows.append(row)
         return events
 
