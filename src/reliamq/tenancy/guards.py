@@ -10,8 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 import anyio
-from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq.handlers.fingerprints import fingerprint_in, with_fingerprint
@@ -22,14 +20,13 @@ from reliamq.idempotency.native_guard import NativeBatches, NativeGuard
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
+from reliamq.stores.contract import InboxFactory
 from reliamq.tenancy.context import CURRENT, current_tenant_db
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
 from reliamq.topics.tenant import id_of_tenant
 
 __all__ = ["PROBE_RUNNING", "TenantLeases", "TenantNativeGuard", "TenantTransactions"]
-
-CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
 
 PROBE_TIMEOUT_SECONDS = 60.0
 PROBE_WAIT_SECONDS = 1.0
@@ -50,7 +47,7 @@ class TenantTransactions:
     def __init__(
         self,
         directory: TenantDirectory,
-        create_guard: CreateGuard,
+        create_guard: InboxFactory,
         *,
         in_threads: bool,
         connection_classes: Collection[str] = (),
@@ -109,10 +106,17 @@ class TenantTransactions:
 
     def _inbox_of(self, tenant_db: TenantDatabase) -> _TenantInbox:
         if tenant_db not in self._inboxes:
-            self._inboxes[tenant_db] = _TenantInbox(
-                tenant_db, self._create_guard, self._in_threads, self._connection_classes
-            )
+            self._inboxes[tenant_db] = _TenantInbox(tenant_db, self._build_guard)
         return self._inboxes[tenant_db]
+
+    async def _build_guard(self, tenant_db: TenantDatabase) -> TransactionGuard:
+        engine = await tenant_db.session_engine()
+        sources = {name: await tenant_db.native_source(name) for name in self._connection_classes}
+        guard = self._create_guard(engine, tenant_db.sync_engine() if self._in_threads else None)
+
+        # The verification of commits would otherwise keep a connection of the handlers' pool open
+        guard.commits = self._create_guard(await tenant_db.engine(), None).commits
+        return add_native_drivers(guard, sources)
 
 
 class TenantNativeGuard(NativeBatches):
@@ -149,16 +153,10 @@ class _TenantInbox:
     """
 
     def __init__(
-        self,
-        tenant_db: TenantDatabase,
-        create_guard: CreateGuard,
-        in_threads: bool,
-        connection_classes: Collection[str],
+        self, tenant_db: TenantDatabase, build_guard: Callable[[TenantDatabase], Awaitable[TransactionGuard]]
     ) -> None:
-        self._connection_classes = connection_classes
         self._tenant_db = tenant_db
-        self._create_guard = create_guard
-        self._in_threads = in_threads
+        self._build_guard = build_guard
 
         self.guard: TransactionGuard | None = None
         self.probe: asyncio.Task[str | None] | None = None
@@ -213,13 +211,7 @@ class _TenantInbox:
 
     async def _open_guard(self) -> TransactionGuard:
         if self.guard is None:
-            engine = await self._tenant_db.session_engine()
-            sources = {name: await self._tenant_db.native_source(name) for name in self._connection_classes}
-            guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
-
-            # The verification of commits would otherwise keep a connection of the handlers' pool open
-            guard.commits = self._create_guard(await self._tenant_db.engine(), None).commits
-            self.guard = add_native_drivers(guard, sources)
+            self.guard = await self._build_guard(self._tenant_db)
         return self.guard
 
 
