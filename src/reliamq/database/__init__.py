@@ -4,6 +4,7 @@ All timestamps come from the database clock (O8). The outbox and the idempotency
 
     engines.py, pools.py, elastic_pool.py    create engines, share them, and size their pools
     connecting/, sqlite/, urls.py            open connections
+    access.py                                the isolation level, and connections for reading
     safeguards/                              protect an engine's transactions
     inserts/                                 the fast path of the outbox and the inbox
     schema/                                  table definitions, and checks of a database

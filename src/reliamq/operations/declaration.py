@@ -12,7 +12,8 @@ from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of, open_group_reader
 from reliamq.brokers.composite import MEMBER_LABELS, members_of
 from reliamq.brokers.verification import label_findings, required_durability
-from reliamq.database import READING, open_engine, permanent_errors
+from reliamq.database import open_engine
+from reliamq.database.access import connect_for_reading
 from reliamq.history.storage.sources import require_file
 from reliamq.idempotency.tables import metadata_for
 from reliamq.outbox.table import outbox_tables
@@ -178,6 +179,5 @@ async def _missing_in(engine: AsyncEngine, tables: Sequence[Table]) -> Sequence[
             if table.name not in inspector.get_table_names(connection.schema_for_object(table))
         ]
 
-    with permanent_errors(engine.url):
-        async with engine.execution_options(**{READING: True}).connect() as connection:
-            return await connection.run_sync(find)
+    async with connect_for_reading(engine) as connection:
+        return await connection.run_sync(find)

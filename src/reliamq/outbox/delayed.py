@@ -21,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
+from reliamq.database.access import read_committed
 from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS, unindexed
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
@@ -67,8 +68,7 @@ class LaterRows:
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, *, has_own_locks: bool = False) -> None:
-        if engine.dialect.name != "sqlite":
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(engine)
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
         self._open_reader = reader_of(engine)

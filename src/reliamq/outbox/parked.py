@@ -25,6 +25,7 @@ from sqlalchemy import (
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING
+from reliamq.database.access import read_committed
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.positions import CHUNK
 from reliamq.outbox.table import outbox_tables
@@ -60,8 +61,7 @@ class ParkedRows:
     """The parked rows of an outbox. In all methods, None selects every id or topic."""
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
-        if engine.dialect.name != "sqlite":
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(engine)
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
         self._table: Table = outbox_tables(tables).message

@@ -20,6 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
+from reliamq.database.access import read_committed
 from reliamq.database.safeguards.replication import touched
 from reliamq.outbox.admission import may_expire_rows, require_admission
 from reliamq.outbox.autocommit import Executor, reader_of
@@ -79,9 +80,8 @@ class SqlOutboxStore:
         self._open_reader = reader_of(engine)
 
         self._is_sqlite = engine.dialect.name == "sqlite"
-        if not self._is_sqlite:
-            # At a stricter level, such as MySQL's default, one relay's claim would make other relays fail or wait
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        # At a stricter level, such as MySQL's default, one relay's claim would make other relays fail or wait
+        engine = read_committed(engine)
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
         self._relaying = engine.execution_options(**{REPEATED: True})  # a lost claim or settlement only resends (O4)

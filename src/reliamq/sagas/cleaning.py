@@ -10,6 +10,7 @@ from sqlalchemy import delete, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL, now_seconds
+from reliamq.database.access import read_committed
 from reliamq.maintenance import JobRun
 from reliamq.maintenance.deletion import delete_in_batches
 from reliamq.runtime.clock import Clock
@@ -33,8 +34,7 @@ async def _delete_batch(tables: SagaTables, name: str, retention: timedelta, clo
     """Delete up to `BATCH` expired instances with their history, oldest first, and return how many."""
     instance = tables.instance
     step = tables.step
-    if engine.dialect.name != "sqlite":  # otherwise MySQL would lock the gaps into which handlers insert
-        engine = engine.execution_options(isolation_level="READ COMMITTED")
+    engine = read_committed(engine)  # otherwise MySQL would lock the gaps into which handlers insert
 
     async with engine.begin() as connection:
         now = clock.shared(float((await connection.execute(select(now_seconds()))).scalar_one()))

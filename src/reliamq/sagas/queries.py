@@ -17,7 +17,8 @@ from sqlalchemy import ColumnElement, Connection, Row, and_, false, func, or_, s
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
+from reliamq.database import lacks_table, now_seconds
+from reliamq.database.access import connect_for_reading
 from reliamq.monitoring import SagaStatus
 from reliamq.sagas.records import load_timeouts, stored_id
 from reliamq.sagas.saga import Saga
@@ -205,10 +206,9 @@ class SagaQueries:
     async def _for_each_saga(self, engine: AsyncEngine, read: Callable[[Connection, str], list[T]]) -> list[T]:
         results: list[T] = []
         try:
-            with permanent_errors(engine.url):
-                async with engine.execution_options(**{READING: True}).connect() as connection:
-                    for name in self._sagas:
-                        results += await connection.run_sync(read, name)
+            async with connect_for_reading(engine) as connection:
+                for name in self._sagas:
+                    results += await connection.run_sync(read, name)
         except DBAPIError as error:
             # Both tables are missing until the application starts with a saga. One name is a prefix of the other
             if not lacks_table(error, self._instance.name) or lacks_table(error, self._step.name):

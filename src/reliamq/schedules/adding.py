@@ -17,6 +17,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from reliamq.database import READING, now_seconds, permanent_errors
+from reliamq.database.access import read_committed
 from reliamq.outbox import add
 from reliamq.outbox.due import explain_missing_table
 from reliamq.outbox.table import outbox_tables
@@ -36,8 +37,7 @@ class Runs:
     """Adds the runs of schedules to one outbox."""
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, clock: Clock) -> None:
-        if engine.dialect.name != "sqlite":  # at a stricter level, the worker that loses the race would get an error
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(engine)  # at a stricter level, the worker that loses the race would get an error
         self._engine = engine
         self._clock = clock
         self._table: Table = outbox_tables(tables).schedule

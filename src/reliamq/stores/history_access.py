@@ -10,7 +10,8 @@ from sqlalchemy import Table
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, lacks_table, permanent_errors
+from reliamq.database import lacks_table, permanent_errors
+from reliamq.database.access import connect_for_reading, read_committed
 from reliamq.database.conflicts import is_conflict
 from reliamq.database.schema.restores import require_restored
 from reliamq.idempotency.versions import retry_if
@@ -34,10 +35,9 @@ class HistoryTable:
     @asynccontextmanager
     async def _reading(self, *complete: Table) -> AsyncIterator[AsyncConnection]:
         """Yield a connection for queries. Then raise RestoreInProgress if a `complete` table may have lacked rows."""
-        with permanent_errors(self._engine.url):
-            async with self._engine.execution_options(**{READING: True}).connect() as connection:
-                yield connection
-                await connection.run_sync(require_restored, *complete)
+        async with connect_for_reading(self._engine) as connection:
+            yield connection
+            await connection.run_sync(require_restored, *complete)
 
     async def _write(self, work: Callable[[AsyncConnection], Awaitable[T]], *related: Table) -> T:
         """Run `work` in a transaction, and again after a race with another process.
@@ -45,9 +45,7 @@ class HistoryTable:
         Raises:
             RestoreInProgress: One of the two tables, or of the `related` ones, is being restored. Nothing is written.
         """
-        engine = self._engine
-        if engine.dialect.name != "sqlite":  # a read must see what the previous holder of a lock has committed
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(self._engine)  # a read must see what the previous holder of a lock has committed
 
         async def attempt() -> T:
             async with engine.begin() as connection:

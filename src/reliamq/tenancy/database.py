@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from sqlalchemy import Connection, Engine, Table, inspect, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import READING, has_table, lasting_faults
+from reliamq.database import has_table
+from reliamq.database.access import connect_for_reading
 from reliamq.database.native import NativeSource
 from reliamq.idempotency.tables import placed, processed
 from reliamq.outbox.table import describe_missing_retention, outbox_tables
@@ -90,10 +91,9 @@ class TenantDatabase:
         await DatabaseMark(engine, self.settings).check()
         optional = [table for table in self.extra_tables if is_optional(table)]
 
-        with lasting_faults(engine.url):
-            async with engine.execution_options(**{READING: True}).connect() as connection:
-                is_prepared = await connection.run_sync(self._is_prepared)
-                has_optional = is_prepared and await connection.run_sync(has_all_tables, optional)
+        async with connect_for_reading(engine) as connection:
+            is_prepared = await connection.run_sync(self._is_prepared)
+            has_optional = is_prepared and await connection.run_sync(has_all_tables, optional)
 
         if not is_prepared:
             await self.create_tables()

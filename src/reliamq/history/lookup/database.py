@@ -10,6 +10,7 @@ from typing import Any
 from sqlalchemy import Connection, RowMapping, Select, Table, and_, func, inspect, or_, select
 
 from reliamq.database import permanent_errors
+from reliamq.database.access import connect_for_reading
 from reliamq.history.context import HistoryContext
 from reliamq.history.lookup.outbox import combine, outbox_queries, outbox_record
 from reliamq.history.lookup.records import Criteria, Record, consumer_record, time_of
@@ -76,9 +77,8 @@ class DatabaseSearch:
 
     async def find(self, criteria: Criteria, limit: int) -> list[Record]:
         """Return the matching messages, at most `limit` for each query. Database errors propagate."""
-        with permanent_errors(self.source.engine.url):
-            async with self.source.reading.connect() as connection:
-                return await connection.run_sync(self._find, criteria, limit)
+        async with connect_for_reading(self.source.engine) as connection:
+            return await connection.run_sync(self._find, criteria, limit)
 
     def _find(self, connection: Connection, criteria: Criteria, limit: int) -> list[Record]:
         if self._readable is None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.database.access import read_committed
 from reliamq.history.context import HistoryContext
 from reliamq.history.retention.holds import Hold, HoldFinder, Need
 from reliamq.history.storage.store import RESTART_SECONDS
@@ -104,8 +105,7 @@ class _Expiry:
             logger.warning("%s", text)
 
     def _sent_rows(self, engine: AsyncEngine) -> SentRows:
-        if engine.dialect.name != "sqlite":  # at a stricter level, deletions would make relays fail or wait
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(engine)  # at a stricter level, deletions would make relays fail or wait
         return SentRows(engine, outbox_tables(self._context.settings.tables), self._keep)
 
     async def _expire(self, run: JobRun, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:

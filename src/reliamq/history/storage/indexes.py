@@ -11,7 +11,8 @@ from sqlalchemy import Connection, Index, MetaData, Table, inspect, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.schema import CreateIndex, DropIndex
 
-from reliamq.database import MYSQL, READING, full_name, has_table, permanent_errors
+from reliamq.database import MYSQL, full_name, has_table, permanent_errors
+from reliamq.database.access import connect_for_reading
 from reliamq.outbox.table import OutboxTables, outbox_tables
 from reliamq.settings import TableSettings
 
@@ -32,9 +33,8 @@ def missing_indexes(connection: Connection, tables: OutboxTables, table: Table) 
 
 async def index_statements(engine: AsyncEngine, tables: TableSettings) -> Sequence[str]:
     """Return the statements that create the missing indexes. On PostgreSQL, they cannot run in a transaction."""
-    with permanent_errors(engine.url):
-        async with engine.execution_options(**{READING: True}).connect() as connection:
-            return await connection.run_sync(_statements, outbox_tables(tables))
+    async with connect_for_reading(engine) as connection:
+        return await connection.run_sync(_statements, outbox_tables(tables))
 
 
 async def create_indexes(engine: AsyncEngine, tables: TableSettings, starting: Callable[[str], None]) -> int:

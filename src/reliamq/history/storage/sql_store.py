@@ -9,7 +9,8 @@ from typing import Any
 from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select, true
 from sqlalchemy.exc import DBAPIError
 
-from reliamq.database import lacks_table, now_seconds, permanent_errors
+from reliamq.database import lacks_table, now_seconds
+from reliamq.database.access import connect_for_reading
 from reliamq.database.safeguards.planner import use_indexes
 from reliamq.database.schema.restores import require_restored
 from reliamq.history.storage.sources import Source
@@ -31,7 +32,7 @@ class SqlStore:
 
     def __init__(self, source: Source) -> None:
         self.missing_tables: set[str] = set()
-        self._engine = source.reading
+        self._engine = source.engine
         self._groups = GroupTable(source.engine, source.tables)
         self._notices = NoticeRows(source.engine, source.tables)
         self._checkpoints = DatabaseCheckpoints(source.engine, source.tables)
@@ -112,12 +113,11 @@ class SqlStore:
 
     async def _execute(self, query: Select[Any], each_id: Sequence[str]) -> Sequence[Any]:
         """Return the rows of a query, unless its table is being restored. With `each_id`, look up only these ids."""
-        with permanent_errors(self._engine.url):
-            async with self._engine.connect() as connection:
-                if each_id:
-                    await use_indexes(connection)
-                rows = (await connection.execute(_for_each(query, each_id) if each_id else query)).all()
-                await connection.run_sync(require_restored, *_tables_of(query))
+        async with connect_for_reading(self._engine) as connection:
+            if each_id:
+                await use_indexes(connection)
+            rows = (await connection.execute(_for_each(query, each_id) if each_id else query)).all()
+            await connection.run_sync(require_restored, *_tables_of(query))
         return rows
 
 

@@ -13,7 +13,8 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Internals, Reliamq, databases_of
-from reliamq.database import READING, has_table, now_seconds, open_engine, permanent_errors
+from reliamq.database import has_table, now_seconds, open_engine, permanent_errors
+from reliamq.database.access import connect_for_reading
 from reliamq.database.conflicts import is_conflict
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.idempotency.versions import retry_if
@@ -164,15 +165,13 @@ async def _columns_of(engine: AsyncEngine, table: Table) -> Sequence[str]:
         found = inspect(connection).get_columns(table.name, connection.schema_for_object(table))
         return [column["name"] for column in found if column["name"] in table.c]
 
-    with permanent_errors(engine.url):
-        async with engine.execution_options(**{READING: True}).connect() as connection:
-            return await connection.run_sync(read)
+    async with connect_for_reading(engine) as connection:
+        return await connection.run_sync(read)
 
 
 async def _read(engine: AsyncEngine, query: Executable) -> Sequence[object]:
-    with permanent_errors(engine.url):
-        async with engine.execution_options(**{READING: True}).connect() as connection:
-            return (await connection.scalars(query)).all()
+    async with connect_for_reading(engine) as connection:
+        return (await connection.scalars(query)).all()
 
 
 async def _write(engine: AsyncEngine, *statements: Executable) -> None:

@@ -14,6 +14,7 @@ from sqlalchemy import case, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.access import connect_for_reading, read_committed
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.settings import TableSettings
@@ -43,15 +44,13 @@ class DatabaseCheckpoints(LockTable):
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, broker_url: str = "") -> None:
-        if engine.dialect.name != "sqlite":  # at a stricter level, concurrent workers would fail or deadlock
-            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        engine = read_committed(engine)  # at a stricter level, concurrent workers would fail or deadlock
         super().__init__(engine, tables)
         self._broker_url = broker_url
 
     async def read(self, groups: Sequence[GroupKey]) -> DatabaseState:
-        with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
-                return await self._read(connection, groups, locks=False)
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+            return await self._read(connection, groups, locks=False)
 
     async def reserve(
         self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], DatabaseLoss | None]
@@ -93,9 +92,8 @@ class DatabaseCheckpoints(LockTable):
 
     async def read_outbox_id(self) -> int | None:
         """Return the result of `outbox_id` without writing, or None if it has never been called."""
-        with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
-                stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+            stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
         return stored
 
     async def record_loss(self, loss: DatabaseLoss) -> None:
@@ -109,17 +107,15 @@ class DatabaseCheckpoints(LockTable):
     async def noticed_losses(self) -> Mapping[Literal["database", "broker"], float]:
         """Return the Unix time at which a loss was last noticed, for each kind of server that has had one."""
         query = select(self._table).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
-        with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
-                rows = (await connection.execute(query)).all()
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+            rows = (await connection.execute(query)).all()
         return {"database" if row.name == LAST_LOSS else "broker": row.token / 1000 for row in rows}
 
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
         query = select(self._table, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
-        with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
-                row = (await connection.execute(query)).first()
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+            row = (await connection.execute(query)).first()
         return None if row is None else RecordedLoss(row.token / 1000 - row.until, float(row.now) - row.token / 1000)
 
     def is_permanent(self, error: Exception) -> bool:

@@ -9,6 +9,7 @@ from sqlalchemy import URL, delete, select
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.access import connect_for_reading
 from reliamq.database.schema.environment_mark import MARK_ROW, check_engine_once, has_passed, read_mark
 from reliamq.database.sqlite.configuration import missing_file
 from reliamq.database.urls import shown
@@ -55,9 +56,8 @@ class DatabaseMark(DatabaseLocation):
         if missing_file(self._engine):
             return None
 
-        with permanent_errors(self._engine.url):
-            async with self._reading.connect() as connection:
-                return await connection.run_sync(read_mark, self._settings.tables, self._settings.environment)
+        async with connect_for_reading(self._engine) as connection:
+            return await connection.run_sync(read_mark, self._settings.tables, self._settings.environment)
 
     async def check(self) -> None:
         """Raise WrongEnvironment if the database belongs to another environment."""

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import Boolean, Column, Double, MetaData, Select, String, Table, false, func, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import READING, permanent_errors
+from reliamq.database.access import connect_for_reading
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
@@ -74,9 +74,8 @@ async def _query_all(databases: Databases, query: Select[Any, Any]) -> Sequence[
 
     async def run(engine: AsyncEngine) -> Sequence[Any]:
         try:
-            with permanent_errors(engine.url):
-                async with engine.execution_options(**{READING: True}).connect() as connection:
-                    return (await connection.execute(query)).all()
+            async with connect_for_reading(engine) as connection:
+                return (await connection.execute(query)).all()
         except Exception as error:
             if not is_unusable(error):
                 raise
