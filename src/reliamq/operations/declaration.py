@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from sqlalchemy import Connection, Table, inspect
+from sqlalchemy import Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Internals, Reliamq, databases_of
@@ -14,12 +14,13 @@ from reliamq.brokers.composite import MEMBER_LABELS, members_of
 from reliamq.brokers.verification import label_findings, required_durability
 from reliamq.database import open_engine
 from reliamq.database.access import connect_for_reading
-from reliamq.history.storage.sources import require_file
+from reliamq.database.schema.tables import absent_tables
+from reliamq.history.storage.sources import lacks_file
 from reliamq.idempotency.tables import metadata_for
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.parts._finding_codes import Code, tag_of
-from reliamq.spi import Backend, ConfigurationError, Durability, DurabilityError, Finding, Severity, TopicSpec
+from reliamq.spi import Backend, Durability, DurabilityError, Finding, Severity, TopicSpec
 
 __all__ = ["Declaration", "Resource", "declare_all", "find_missing", "find_missing_tables"]
 
@@ -166,18 +167,8 @@ async def find_missing_tables(app: Reliamq) -> Sequence[Resource]:
 
 
 async def _missing_in(engine: AsyncEngine, tables: Sequence[Table]) -> Sequence[Table]:
-    try:
-        require_file(engine.url)
-    except ConfigurationError:  # connecting would create the file
+    if lacks_file(engine.url):  # connecting would create it
         return tables
 
-    def find(connection: Connection) -> Sequence[Table]:
-        inspector = inspect(connection)  # MySQL rejects a lookup by name if the user has no privilege on the table
-        return [
-            table
-            for table in tables
-            if table.name not in inspector.get_table_names(connection.schema_for_object(table))
-        ]
-
     async with connect_for_reading(engine) as connection:
-        return await connection.run_sync(find)
+        return await connection.run_sync(absent_tables, tables)

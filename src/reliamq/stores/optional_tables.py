@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from sqlalchemy import URL, Connection, Table, inspect
+from sqlalchemy import URL, Connection, Table
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -14,7 +14,7 @@ from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError, NotPermitted
 
-__all__ = ["OPTIONAL_FOR", "create_optional_tables", "has_all_tables", "is_optional", "log_unavailable"]
+__all__ = ["OPTIONAL_FOR", "create_optional_tables", "is_optional", "log_unavailable"]
 
 logger = logging.getLogger("reliamq.database")
 
@@ -27,16 +27,6 @@ _logged: set[tuple[str, URL]] = set()
 def is_optional(table: Table) -> bool:
     """Return whether an application can run without this table."""
     return OPTIONAL_FOR in table.info
-
-
-def has_all_tables(connection: Connection, tables: Sequence[Table]) -> bool:
-    """Return whether all these tables, which share a schema, exist."""
-    if not tables:
-        return True
-
-    # MySQL rejects a lookup by name if the user has no privilege on the table
-    existing = inspect(connection).get_table_names(connection.schema_for_object(tables[0]))
-    return all(table.name in existing for table in tables)
 
 
 async def create_optional_tables(engine: AsyncEngine, tables: Sequence[Table]) -> None:

@@ -6,19 +6,20 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 
-from sqlalchemy import Connection, Engine, Table, inspect, select
+from sqlalchemy import Connection, Engine, Table, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import has_table
 from reliamq.database.access import connect_for_reading
 from reliamq.database.native import NativeSource
+from reliamq.database.schema.tables import absent_tables
 from reliamq.idempotency.tables import placed, processed
 from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError
 from reliamq.stores.database import create_tables_in
 from reliamq.stores.lock_table.environment import DatabaseMark
-from reliamq.stores.optional_tables import create_optional_tables, has_all_tables, is_optional
+from reliamq.stores.optional_tables import create_optional_tables, is_optional
 from reliamq.tenancy.pools import DatabasePools
 from reliamq.tenancy.search_path import search_schema_first
 
@@ -93,7 +94,7 @@ class TenantDatabase:
 
         async with connect_for_reading(engine) as connection:
             is_prepared = await connection.run_sync(self._is_prepared)
-            has_optional = is_prepared and await connection.run_sync(has_all_tables, optional)
+            has_optional = is_prepared and not await connection.run_sync(absent_tables, optional)
 
         if not is_prepared:
             await self.create_tables()
@@ -103,8 +104,7 @@ class TenantDatabase:
     def _is_prepared(self, connection: Connection) -> bool:
         tables = outbox_tables(self.settings.tables)
 
-        # The tenant may predate this table. MySQL rejects a lookup by name if the user has no privilege on the table
-        if tables.later.name not in inspect(connection).get_table_names(connection.schema_for_object(tables.later)):
+        if absent_tables(connection, [tables.later]):  # the tenant may predate this table
             return False
 
         extra = [table for table in self.extra_tables if not is_optional(table)]

@@ -20,6 +20,7 @@ __all__ = [
     "LARGE_BINARY",
     "MYSQL",
     "OPTIONAL_COLUMN",
+    "absent_tables",
     "create_alone",
     "create_missing_tables",
     "has_table",
@@ -90,6 +91,16 @@ def create_alone(connection: Connection) -> None:
 def has_table(connection: Connection, table: Table) -> bool:
     """Return whether the database has this table."""
     return inspect(connection).has_table(table.name, connection.schema_for_object(table))
+
+
+def absent_tables(connection: Connection, tables: Sequence[Table]) -> list[Table]:
+    """Return those of the tables that their schemas do not list.
+
+    Unlike `has_table`, this also works on MySQL if the user has no privilege on a table, which then counts as absent.
+    """
+    inspector = inspect(connection)  # it reads each schema once
+    schema_of = connection.schema_for_object
+    return [table for table in tables if table.name not in inspector.get_table_names(schema_of(table))]
 
 
 def create_missing_tables(

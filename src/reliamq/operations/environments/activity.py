@@ -6,10 +6,11 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from sqlalchemy import Connection, Table, func, inspect, select, text
+from sqlalchemy import Connection, Table, func, select, text
 
 from reliamq.app.metadata import metadata_for
 from reliamq.database import READING, now_seconds
+from reliamq.database.schema.tables import absent_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.environment import DatabaseMark
@@ -36,8 +37,8 @@ POLLING_SESSIONS = text(
 def existing_tables(connection: Connection, settings: TableSettings) -> Mapping[str, Table]:
     """Return those of reliamq's tables that a database has, by their names without the prefix."""
     tables = metadata_for(settings).sorted_tables
-    existing = inspect(connection).get_table_names(connection.schema_for_object(tables[0]))
-    return {table.name.removeprefix(settings.prefix): table for table in tables if table.name in existing}
+    absent = absent_tables(connection, tables)
+    return {table.name.removeprefix(settings.prefix): table for table in tables if table not in absent}
 
 
 async def require_unused(marks: Sequence[DatabaseMark], tables: TableSettings, notify: Callable[[str], None]) -> None:

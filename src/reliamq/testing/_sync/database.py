@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
-from sqlalchemy import Connection, Engine, SingletonThreadPool, StaticPool, Table, inspect
+from sqlalchemy import Connection, Engine, SingletonThreadPool, StaticPool, Table
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from reliamq.database import MYSQL, open_sync_engine
+from reliamq.database.schema.tables import absent_tables
 from reliamq.database.sqlite.configuration import is_in_memory
 from reliamq.outbox.table import OutboxMessage
 from reliamq.spi import ConfigurationError
@@ -46,10 +47,9 @@ class OwnDatabase:
         self.session: Session | scoped_session[Any] | None = None
 
     def missing_tables(self, tables: Sequence[Table]) -> list[Table]:
-        """Return those of the tables that do not exist. They must all be in one schema."""
+        """Return those of the tables that do not exist."""
         with self.engine.connect() as connection:
-            existing = inspect(connection).get_table_names(connection.schema_for_object(tables[0]))
-        return [table for table in tables if table.name not in existing]
+            return absent_tables(connection, tables)
 
     def check_may_create(self, table: Table) -> None:
         """Raise ConfigurationError if the harness cannot create a missing table."""
