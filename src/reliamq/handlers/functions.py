@@ -9,12 +9,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, get_type_hints
 
 from reliamq.spi import ConfigurationError, HandlerSignatureError
 from reliamq.spi.arguments import shown
 
-__all__ = ["check_runs", "is_function", "is_generator", "label_of"]
+__all__ = ["check_runs", "describe_unresolved", "is_function", "is_generator", "label_of", "type_hints_of"]
 
 
 def is_function(value: object) -> bool:
@@ -28,6 +28,19 @@ def label_of(function: Any) -> str:
         hint = "write a def or async def that calls it" if callable(function) else "put @app.handler(…) before a def"
         raise ConfigurationError(f"a handler must be a function, not {shown(function)}; {hint}")
     return f"{function.__module__}.{function.__qualname__}"
+
+
+def type_hints_of(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a function's resolved annotations, or raise HandlerSignatureError."""
+    try:
+        return get_type_hints(function)
+    except Exception as error:  # string annotations are evaluated here, and may raise anything
+        raise HandlerSignatureError(label_of(function), None, describe_unresolved(error)) from error
+
+
+def describe_unresolved(error: Exception) -> str:
+    """Return the problem for a HandlerSignatureError, given the error from evaluating an annotation."""
+    return f"has an annotation that cannot be resolved where it stands: {type(error).__name__}: {error}"
 
 
 def check_runs(label: str, function: Callable[..., Any]) -> None:

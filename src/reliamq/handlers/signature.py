@@ -10,6 +10,7 @@ from typing import Any
 
 from reliamq.handlers.connections import connection_name
 from reliamq.handlers.factories import Factories, Factory
+from reliamq.handlers.functions import describe_unresolved
 from reliamq.handlers.hints import item_of, members_of, name_of, without_aliases
 from reliamq.handlers.injection import FactoryArguments
 from reliamq.handlers.parameters import (
@@ -164,11 +165,7 @@ class SignatureReader:
         try:
             return typing.get_type_hints(self._function)
         except Exception as error:  # string annotations are evaluated here, and may raise anything
-            raise self._annotation_error(None, error) from error
-
-    def _annotation_error(self, name: str | None, error: Exception) -> HandlerSignatureError:
-        problem = f"has an annotation that cannot be resolved where it stands: {type(error).__name__}: {error}"
-        return self._error(name, problem)
+            raise self._error(None, describe_unresolved(error)) from error
 
     def _add(self, name: str, hint: Any, table: Mapping[type, Parameter], *, has_default: bool) -> None:
         # A list, a union or an alias with a default is left to the function
@@ -207,7 +204,7 @@ class SignatureReader:
             item = item_of(hint)
             return hint, members_of(hint if item is None else item), item is not None
         except Exception as error:  # the value of a `type` statement is evaluated here
-            raise self._annotation_error(name, error) from error
+            raise self._error(name, describe_unresolved(error)) from error
 
     def _is_model(self, hint: Any) -> bool:
         return any(hint is model for model in self._topic.models)
@@ -242,7 +239,7 @@ class SignatureReader:
         try:
             hints = factory.type_hints()
         except Exception as error:  # string annotations are evaluated here, and may raise anything
-            raise self._annotation_error(name, error) from error
+            raise self._error(name, describe_unresolved(error)) from error
 
         sources = self._factory_arguments[factory.kind] = {}
         for declared in factory.parameters():

@@ -8,7 +8,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from reliamq.handlers.functions import check_runs, label_of
+from reliamq.handlers.functions import check_runs, label_of, type_hints_of
 from reliamq.runtime.signatures import signature_of
 from reliamq.spi import HandlerSignatureError
 
@@ -41,7 +41,7 @@ def message_models_of(function: Callable[..., Any], others: Mapping[str, type]) 
     if len(parameters) != 1 + len(others) or not is_positional:
         raise HandlerSignatureError(label, None, f"must take exactly these positional parameters: ({expected})")
 
-    hints = _type_hints(label, function)
+    hints = type_hints_of(function)
     for parameter, kind in zip(parameters[1:], others.values(), strict=True):
         hint = hints.get(parameter.name, Any)
         if hint is not Any and hint not in kind.__mro__:
@@ -53,11 +53,3 @@ def message_models_of(function: Callable[..., Any], others: Mapping[str, type]) 
     if not all(isinstance(model, type) and model is not Any for model in models):
         raise HandlerSignatureError(label, first, "must be annotated with the class of its message, or a union of such")
     return models
-
-
-def _type_hints(label: str, function: Callable[..., Any]) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(function)
-    except Exception as error:  # string annotations are evaluated here, and may raise anything
-        problem = f"has an annotation that cannot be resolved where it stands: {type(error).__name__}: {error}"
-        raise HandlerSignatureError(label, None, problem) from error

@@ -13,7 +13,7 @@ from reliamq.consuming.postponed import Postponed
 from reliamq.handlers import Effects
 from reliamq.handlers.connections import connection_name
 from reliamq.handlers.factories import NO_FACTORIES, Factories, Factory
-from reliamq.handlers.functions import label_of
+from reliamq.handlers.functions import describe_unresolved, label_of, type_hints_of
 from reliamq.handlers.hints import without_aliases
 from reliamq.handlers.sessions import session_base
 from reliamq.runtime.signatures import signature_of
@@ -44,7 +44,7 @@ def effects_for(
         parameters = signature_of(function).parameters.values()
         taken = list(_types_taken(parameters, typing.get_type_hints(function), dict(factories)))
     except Exception as error:  # string annotations are evaluated here, and may raise anything
-        raise _annotation_error(function, error) from error
+        raise HandlerSignatureError(label_of(function), None, describe_unresolved(error)) from error
 
     # A connection or a subclass of a session that is provided, or that has a default, is the user's own
     injected = [hint for hint, is_required in taken if is_required and hint not in provided]
@@ -55,7 +55,7 @@ def effects_for(
 
 def taking_the_run(function: Callable[..., Any], schedule: Schedule | None = None) -> Callable[..., Any]:
     """Return a handler that calls a scheduled function, except for the queued runs that `missed=` skips."""
-    hints = _hints(function)
+    hints = type_hints_of(function)
     parameters = list(signature_of(function).parameters.values())
     run_name = next((parameter.name for parameter in parameters if hints.get(parameter.name) is ScheduledRun), RUN)
     added = {DELIVERY: Delivery, RUN: ScheduledRun} if run_name == RUN else {DELIVERY: Delivery}
@@ -119,15 +119,3 @@ def _types_taken(
 
         if isinstance(hint, type) and (factory := unvisited.pop(hint, None)) is not None:
             yield from _types_taken(factory.parameters(), factory.type_hints(), unvisited)
-
-
-def _hints(function: Callable[..., Any]) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(function)
-    except Exception as error:  # string annotations are evaluated here, and may raise anything
-        raise _annotation_error(function, error) from error
-
-
-def _annotation_error(function: Callable[..., Any], error: Exception) -> HandlerSignatureError:
-    fault = f"has an annotation that cannot be resolved where it stands: {type(error).__name__}: {error}"
-    return HandlerSignatureError(label_of(function), None, fault)
