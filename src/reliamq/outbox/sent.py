@@ -29,10 +29,10 @@ from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["ReplayRequest", "SentRows", "move_on_postgresql"]
+__all__ = ["Moment", "ReplayRequest", "SentRows", "move_on_postgresql", "to_unix_time"]
 
 Moment = datetime | timedelta
-"""A point in time, or how long ago it was."""
+"""A point in time, or how long ago it was by the clock of the outbox's database."""
 
 MESSAGE = [column.name for column in SentMessage.__table__.columns if column.name != "sent_at"]
 SENT = [*MESSAGE, "sent_at"]
@@ -241,10 +241,11 @@ def _within(sent: Table, begin: float, end: float | None, topic: str | None) -> 
 async def _moments(connection: AsyncConnection, since: Moment, until: Moment | None) -> tuple[float, float | None]:
     """Return both moments as Unix times. A timedelta counts back from now, by the database clock (O8)."""
     now = float(await connection.scalar(select(now_seconds())) or 0.0)
-    return _moment("since", since, now), None if until is None else _moment("until", until, now)
+    return to_unix_time("since", since, now), None if until is None else to_unix_time("until", until, now)
 
 
-def _moment(argument: str, moment: Moment, now: float) -> float:
+def to_unix_time(argument: str, moment: Moment, now: float) -> float:
+    """Validate an argument and return it as Unix time. A timedelta counts back from `now`."""
     if isinstance(moment, datetime):
         need(moment.tzinfo is not None, argument, "a datetime with a time zone", moment)
         return moment.timestamp()

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import islice
 from typing import NamedTuple
 
@@ -31,16 +31,14 @@ from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
+from reliamq.outbox.sent import Moment, to_unix_time
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
-from reliamq.spi.arguments import check_time, need
 
-__all__ = ["Moment", "Reconciler", "open_reconciler", "reconcile"]
+__all__ = ["Reconciler", "open_reconciler", "reconcile"]
 
 logger = logging.getLogger("reliamq.history")
 
-Moment = datetime | timedelta
-"""A point in time, or how long ago it was by the clock of the outbox's database."""
 
 MAX_LISTED_IDS = 1000
 """The length of `GroupTotals.missing_ids` and `GroupTotals.diverged_ids`."""
@@ -171,8 +169,8 @@ class Reconciler:
         readers = await self._tracker.readers(tenant)
         source = await self._tracker.sources.own(tenant)
         now, was_replayed, oldest = await read_outbox_state(source)
-        start = _as_unix_time(since, now)
-        end = now if until is None else min(now, _as_unix_time(until, now))
+        start = _as_unix_time("since", since, now)
+        end = now if until is None else min(now, _as_unix_time("until", until, now))
         self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
         self._since = min(self._since, start)
         self._until = max(self._until, end, start)
@@ -520,19 +518,14 @@ class Reconciler:
 
 
 def _check_range(since: Moment, until: Moment | None) -> None:
-    for name, moment in {"since": since, **({} if until is None else {"until": until})}.items():
-        if isinstance(moment, datetime):
-            need(moment.tzinfo is not None, name, "a datetime with a time zone", moment)
-        else:
-            check_time(name, moment)
-
     now = datetime.now(UTC).timestamp()
-    if until is not None and _as_unix_time(until, now) < _as_unix_time(since, now):
+    start = _as_unix_time("since", since, now)
+    if until is not None and _as_unix_time("until", until, now) < start:
         raise ConfigurationError("the range is empty, because 'until' is earlier than 'since'")
 
 
-def _as_unix_time(moment: Moment, now: float) -> float:
-    return max(0.0, moment.timestamp() if isinstance(moment, datetime) else now - moment.total_seconds())
+def _as_unix_time(argument: str, moment: Moment, now: float) -> float:
+    return max(0.0, to_unix_time(argument, moment, now))
 
 
 @asynccontextmanager
