@@ -147,8 +147,8 @@ class Handover(ABC):
             self.progress = stored if self.new_status else replace(self.progress, revision=stored.revision)
 
         self.retirements = retirements_in(await read_entries([self.backend]), self.topic)
-        paused = (await pauses.read_pauses(context.inventory.app.settings, context.new)).get(context.new)
-        was_renamed = paused is not None and paused.by == pauses.BY_RENAME and not self.progress.revision
+        paused_by = await pauses.paused_by(context.inventory.app.settings, context.new)
+        was_renamed = paused_by == pauses.BY_RENAME and not self.progress.revision
         self.is_rollback = was_renamed or context.new in self.retirements
 
     @property

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from reliamq.group_catalog.suspensions import BY_RENAME
 from reliamq.settings import Settings
-from reliamq.stores.pauses import Paused, open_pauses
+from reliamq.stores.pauses import Pauses, open_pauses
 
-__all__ = ["BY_RENAME", "hold", "read_pauses", "release"]
+__all__ = ["BY_RENAME", "hold", "paused_by", "release"]
 
 
-async def read_pauses(settings: Settings, *groups: str) -> Mapping[str, Paused]:
-    """Return those of the groups that are paused, whether the application has them or not."""
-    if settings.database is None:
-        return {}
-
-    async with open_pauses(settings) as store:
-        return await store.read(groups)
+async def paused_by(settings: Settings, group: str) -> str | None:
+    """Return who has paused a group, whether the application has it or not, or None if it is not paused."""
+    paused = (await Pauses(settings, [group]).read()).get(group)
+    return None if paused is None else paused.by
 
 
 async def hold(settings: Settings, group: str, by: str = BY_RENAME) -> None:
@@ -29,7 +24,7 @@ async def hold(settings: Settings, group: str, by: str = BY_RENAME) -> None:
 
 async def release(settings: Settings, group: str, *, by_anyone: bool = False) -> None:
     """Resume a group if a rename has paused it."""
-    paused = (await read_pauses(settings, group)).get(group)
-    if paused is not None and (by_anyone or paused.by == BY_RENAME):
+    by = await paused_by(settings, group)
+    if by is not None and (by_anyone or by == BY_RENAME):
         async with open_pauses(settings) as store:
             await store.remove(group)

@@ -66,7 +66,7 @@ class Removal:
         inventory = self._inventory
         group = self._group
         records = await read_records(inventory)
-        is_paused = bool(await pauses.read_pauses(inventory.app.settings, group))
+        is_paused = await pauses.paused_by(inventory.app.settings, group) is not None
 
         recorded = {topic for topic, name in records.own if name == group}
         for topic in [self._only_topic] if self._only_topic else sorted({*inventory.app.topics, *recorded}):
@@ -146,8 +146,7 @@ class Removal:
 
     async def _was_renamed(self) -> bool:
         """Return whether the group is paused as the old name of a rename. The next rollback needs that pause too."""
-        paused = (await pauses.read_pauses(self._inventory.app.settings, self._group)).get(self._group)
-        if paused is None or paused.by != pauses.BY_RENAME:
+        if await pauses.paused_by(self._inventory.app.settings, self._group) != pauses.BY_RENAME:
             return False
 
         for remains in self.remains:

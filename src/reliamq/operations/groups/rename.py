@@ -90,9 +90,8 @@ class Rename:
         if consumers := await self.describe_consumers(context.new):
             raise ConfigurationError(f"{consumers}, so nothing was changed; stop its workers first")
 
-        paused = (await pauses.read_pauses(self._app.settings, context.old)).get(context.old)
+        is_paused = await pauses.paused_by(self._app.settings, context.old) == pauses.BY_RENAME
         for handover in self._unfinished():
-            is_paused = paused is not None and paused.by == pauses.BY_RENAME
             if not handover.progress.revision and self._was_renamed(handover, is_paused):
                 raise ConfigurationError(
                     f"group '{context.old}' was renamed before, and an old release has declared it again on topic "
@@ -127,8 +126,7 @@ class Rename:
     async def describe_consumers(self, group: str) -> str | None:
         """Say which consumers of the old or the new group the rename has to wait for, or return None."""
         inventory = self._context.inventory
-        paused = (await pauses.read_pauses(self._app.settings, group)).get(group)
-        is_paused = paused is not None and paused.by != pauses.BY_RENAME
+        is_paused = await pauses.paused_by(self._app.settings, group) not in (None, pauses.BY_RENAME)
 
         for handover in self._unfinished():
             if group == self._context.new and not handover.is_exact and handover.progress.step >= Step.SKIPPED:
@@ -191,10 +189,10 @@ class Rename:
         ]
 
         # The old name stays paused, so that a worker of an old release does not consume the topic from its start
-        paused = (await pauses.read_pauses(settings, context.old)).get(context.old)
+        paused_by = await pauses.paused_by(settings, context.old)
         await pauses.release(settings, context.new)
-        if paused is not None and paused.by != pauses.BY_RENAME:
-            await pauses.hold(settings, context.new, paused.by)
+        if paused_by is not None and paused_by != pauses.BY_RENAME:
+            await pauses.hold(settings, context.new, paused_by)
             await pauses.release(settings, context.old, by_anyone=True)
             await pauses.hold(settings, context.old)
             self.notes.append(f"group '{context.new}' is paused, as '{context.old}' was")
