@@ -30,6 +30,7 @@ from reliamq.outbox.positions import Removal, by_position
 from reliamq.outbox.target import target_for
 from reliamq.outbox.transaction_settings import set_local
 from reliamq.outbox.wakeup import wake_relays
+from reliamq.parts.paging import pages_of
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted
 
@@ -187,8 +188,7 @@ class LaterRows:
         A row is skipped while a transaction has locked it or its key, or while the outbox has a message with its id.
         """
         positions = [row.position for row in sorted(rows, key=lambda row: (row.due_at, row.position))]
-        batches = [positions[start : start + BATCH] for start in range(0, len(positions), BATCH)]
-        moved = sum([await self._move(self._row.position.in_(batch)) for batch in batches])
+        moved = sum([await self._move(self._row.position.in_(batch)) for batch in pages_of(positions, BATCH)])
         wake_relays(self._target.tables.settings)
         return moved
 

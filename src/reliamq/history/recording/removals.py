@@ -10,6 +10,7 @@ from datetime import timedelta
 
 from reliamq.history.recording.events import EventRecord, add_events, operator_event_retention
 from reliamq.history.storage.sources import prepared_source
+from reliamq.parts.paging import pages_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, StoreUnavailable
 from reliamq.stores import Databases
@@ -73,9 +74,9 @@ class RemovalRecorder:
             keep = max(self._keep, timedelta(seconds=seconds))
 
         try:
-            for start in range(0, len(events), PAGE_SIZE):
+            for page in pages_of(events, PAGE_SIZE):
                 async with asyncio.timeout(TIMEOUT_SECONDS):
-                    await add_events(source, [replace(event, keep=keep) for event in events[start : start + PAGE_SIZE]])
+                    await add_events(source, [replace(event, keep=keep) for event in page])
         except Exception as error:
             if self._is_required or not is_unusable(error):
                 raise

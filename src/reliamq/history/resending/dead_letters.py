@@ -17,6 +17,7 @@ from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.history.tracking.tracker import PAGE, Kind, Tracker, open_tracker
 from reliamq.outbox.due import was_due_at
+from reliamq.parts.paging import pages_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.topics.delay import delay_left
@@ -48,8 +49,7 @@ async def find_repeats(
     async with open_tracker(context) as tracker:
         check = _RepeatCheck(tracker)
         for (kind, group), indexes in indexes_by_kind.items():
-            for start in range(0, len(indexes), PAGE):
-                page = indexes[start : start + PAGE]
+            for page in pages_of(indexes, PAGE):
                 found = await check.run(kind, group, to_group or group, [records[index].message for index in page])
                 reasons |= {index: reason for index, reason in zip(page, found, strict=True) if reason is not None}
     return reasons

@@ -21,6 +21,7 @@ from reliamq.idempotency.statements import insert_id, row_of
 from reliamq.idempotency.tables import placed, processed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.parts.identity import is_derived_id
+from reliamq.parts.paging import pages_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, ProcessedId
 from reliamq.stores import Databases
@@ -68,8 +69,7 @@ async def _suppress(databases: Databases, tenant: str | None, inbox: Inbox, ids:
     if handler is None or handler.evidence is not inbox.evidence:
         return False
 
-    for start in range(0, len(ids), PAGE_SIZE):
-        page = ids[start : start + PAGE_SIZE]
+    for page in pages_of(ids, PAGE_SIZE):
         async with asyncio.timeout(TIMEOUT_SECONDS):
             handled = await reader.processed(*inbox, page)
             if new := [message_id for message_id in page if message_id not in handled]:

@@ -45,6 +45,7 @@ from reliamq.history.tracking.reader import EventRow, ServiceReader, summarize_e
 from reliamq.history.tracking.retired import without_retired
 from reliamq.history.tracking.reused_ids import DIVERGED, REVIEWED, SETTLE_SECONDS, find_diverged, is_reviewed
 from reliamq.history.tracking.spool import Spool
+from reliamq.parts.paging import pages_of
 from reliamq.spi import GroupListing, Message
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import Event, Evidence, Inbox
@@ -179,8 +180,7 @@ class Tracker:
 
         outcomes: list[list[GroupOutcome]] = [[] for _ in messages]
         for kind, indexes in indexes_by_kind.items():
-            for start in range(0, len(indexes), PAGE):
-                page = indexes[start : start + PAGE]
+            for page in pages_of(indexes, PAGE):
                 sendings = [await self._sending_of(messages[index]) for index in page]
                 for group in await self.groups(kind.tenant, kind.topic):
                     for index, outcome in zip(page, await self._describe(group, kind, sendings), strict=True):

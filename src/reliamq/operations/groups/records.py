@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
@@ -19,6 +18,7 @@ from reliamq.database.conflicts import is_conflict
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.idempotency.versions import retry_if
 from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.tasks import map_in_chunks
 from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, LeaseGrant, ProcessedId, StoreUnavailable
 from reliamq.stores.group_table.store import GroupTable
@@ -195,15 +195,9 @@ class LeaseCopier:
 
     async def copy(self, topic: str, message_type: str, ids: Sequence[str]) -> Collection[str]:
         """Return those of `ids` that the old group has completed, after recording them for the new group."""
-        copy_one: Callable[[str], Awaitable[bool]] = partial(self._copy_one, topic, message_type)
-        completed: set[str] = set()
         unique = list(dict.fromkeys(ids))
-
-        for start in range(0, len(unique), CONCURRENT_LEASES):
-            page = unique[start : start + CONCURRENT_LEASES]
-            results = await asyncio.gather(*map(copy_one, page))
-            completed.update(message_id for message_id, is_done in zip(page, results, strict=True) if is_done)
-        return completed
+        results = await map_in_chunks(partial(self._copy_one, topic, message_type), unique, CONCURRENT_LEASES)
+        return {message_id for message_id, is_done in zip(unique, results, strict=True) if is_done}
 
     async def _copy_one(self, topic: str, message_type: str, message_id: str) -> bool:
         old = await self._store.acquire(ProcessedId(topic, self._old, message_type, message_id), lease=LEASE)

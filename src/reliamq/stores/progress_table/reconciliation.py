@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
 from reliamq.outbox.table import outbox_tables
+from reliamq.parts.paging import pages_of
 from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.stores.history_access import unless_missing, unless_unusable
 from reliamq.stores.progress_table.access import ProgressTable
@@ -136,8 +137,8 @@ class ReconciliationRows(ProgressTable):
                 await self._put_status(connection, encode_record(status), checked_at)
 
             states = [(TOPIC_PREFIX + name, _encode_topic(topic)) for name, topic in topics.items()]
-            for start in range(0, len(states), TOPICS_PER_STATEMENT):
-                await self._put_many(connection, dict(states[start : start + TOPICS_PER_STATEMENT]))
+            for page in pages_of(states, TOPICS_PER_STATEMENT):
+                await self._put_many(connection, dict(page))
 
         await self._write(put_all, outbox_tables(self._settings).sent)
 
