@@ -29,7 +29,7 @@ SEMI_SYNCHRONOUS = text("SHOW GLOBAL VARIABLES LIKE 'rpl_semi_sync_%_enabled'")
 
 
 class MysqlClaims(PlainClaims):
-    """See `reliamq.outbox.claims.Claims`."""
+    """The claim queries of MySQL and MariaDB."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
@@ -38,7 +38,7 @@ class MysqlClaims(PlainClaims):
     async def first_rows(
         self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """See `reliamq.outbox.claims.Claims.first_rows`."""
+        """See `PlainClaims.first_rows`."""
         row_limit = min(limit, self._row_limit or limit)
         found: Sequence[Any] = await super().first_rows(connection, buckets, row_limit, max_bytes, excluded)
 

@@ -29,7 +29,7 @@ First = Callable[[Rows, Any, Any, bool], Select[Any]]
 
 
 class PlainClaims(ABC):
-    """See `reliamq.outbox.claims.Claims`.
+    """The claim queries of the databases on which leasing takes a transaction.
 
     Args:
         rows: The query fragments of the outbox.
@@ -51,7 +51,7 @@ class PlainClaims(ABC):
         """Do nothing: SQLite uses the index anyway, and the statements have an index hint for MySQL."""
 
     async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
-        """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
+        """Return whether any row can be sent now."""
         query = _any_sendable_row(self._rows, bool(excluded))
         return await connection.scalar(query, exclusion_parameters(excluded)) is not None
 
@@ -88,7 +88,15 @@ class PlainClaims(ABC):
     async def first_rows(
         self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """See `reliamq.outbox.claims.Claims.first_rows`."""
+        """Return the first sendable rows of the buckets, ordered by position, as values of `Rows.columns`.
+
+        Args:
+            connection: The connection to read with.
+            buckets: The leased buckets.
+            limit: The maximum number of rows across all buckets.
+            max_bytes: No further rows are returned once the bodies reach this total size.
+            excluded: The topics to ignore.
+        """
         # Pad to a power of two with a nonexistent bucket, because each distinct query is slow to compile
         padded = 1 << (len(buckets) - 1).bit_length()
         chosen = {f"bucket_{number}": bucket for number, bucket in zip_longest(range(padded), buckets, fillvalue=-1)}

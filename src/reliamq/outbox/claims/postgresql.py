@@ -63,7 +63,7 @@ class Lease:
 
 
 class PostgresqlClaims:
-    """See `reliamq.outbox.claims.Claims`.
+    """The claim queries of PostgreSQL, on which leasing takes one statement.
 
     Attributes:
         autocommit: Provides the connections for the queries, which depend on its planner settings.
@@ -75,20 +75,20 @@ class PostgresqlClaims:
         self._watermarks = LowWatermarks(self.autocommit, rows)
 
     async def prepare(self, *, idle: bool) -> None:
-        """See `reliamq.outbox.claims.Claims.prepare`."""
+        """Determine where the next claim starts reading each bucket. `idle` means that the last claim was empty."""
         await self._watermarks.refresh(idle=idle)
 
     def reset(self) -> None:
-        """See `reliamq.outbox.claims.Claims.reset`."""
+        """Make the next claim read each bucket from the start. Call this after a requeue or a replay."""
         self._watermarks.reset()
 
     async def plan_settlement(self, connection: AsyncConnection) -> None:
-        """See `reliamq.outbox.claims.Claims.plan_settlement`."""
+        """Make the planner use indexes instead of table scans until the transaction ends."""
         # PostgreSQL keeps a plan that it cached for a small table, even after the table has grown
         await connection.execute(_SETTLEMENT_SETTINGS)
 
     async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
-        """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
+        """Return whether any row can be sent now."""
         parameters = {"watermarks": self._watermarks.positions, **exclusion_parameters(excluded)}
         return await connection.scalar(_any_sendable_row(self._rows, bool(excluded)), parameters) is not None
 
@@ -119,7 +119,7 @@ class PostgresqlClaims:
         excluded: Sequence[str],
         extra: Select[Any] | None = None,
     ) -> Sequence[Sequence[Any]]:
-        """See `reliamq.outbox.claims.Claims.first_rows`. The columns of `extra`, a cached query, follow in each row."""
+        """Like `PlainClaims.first_rows`. The columns of `extra`, a cached query, follow in each row."""
         parameters = {
             "buckets": buckets,
             "watermarks": self._watermarks.positions,

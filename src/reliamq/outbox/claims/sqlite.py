@@ -16,7 +16,7 @@ __all__ = ["SqliteClaims"]
 
 
 class SqliteClaims(PlainClaims):
-    """See `reliamq.outbox.claims.Claims`."""
+    """The claim queries of SQLite."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
