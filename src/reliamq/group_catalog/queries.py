@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from reliamq.group_catalog.observation import Observation
 from reliamq.group_catalog.tags import read_tags
@@ -28,7 +28,6 @@ __all__ = [
     "own_groups",
     "receives_since",
     "recorded_since",
-    "services_running",
     "services_with_handlers",
 ]
 
@@ -36,14 +35,6 @@ logger = logging.getLogger("reliamq.deployment")
 
 ServiceGroups = tuple[str | None, "RecordedGroups"]
 """A name in the setting `services`, or None for this application, and the groups in one of its databases."""
-
-
-class _Registration(Protocol):
-    @property
-    def service(self) -> str: ...
-
-    @property
-    def groups(self) -> Collection[GroupKey]: ...
 
 
 # --- known groups ----------------------------------------------------------------------------------------------------
@@ -81,11 +72,6 @@ def own_groups(state: DeploymentState, topic: str) -> Mapping[str, GroupRecord]:
 def services_with_handlers(recorded: Sequence[ServiceGroups], group: GroupKey) -> set[str | None]:
     """Return the services that have recorded handlers of a group, however long ago."""
     return {service for service, groups in recorded if groups.of(*group).is_handled_here}
-
-
-def services_running(registrations: Iterable[_Registration], group: GroupKey) -> Sequence[str]:
-    """Return the names under which the workers of a group have registered on the broker."""
-    return sorted({registration.service for registration in registrations if group in registration.groups})
 
 
 # --- removed groups --------------------------------------------------------------------------------------------------

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from reliamq.deployment.registry.entries import Registration, Role
+from reliamq.deployment.registry.entries import Registration, Role, services_running
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
-from reliamq.group_catalog.queries import services_running
 from reliamq.spi import GroupListing
 
 __all__ = ["Readiness"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import blake2b
@@ -10,8 +10,9 @@ from math import inf
 from typing import Any, ClassVar
 
 from reliamq.runtime.stored_json import encode_record
+from reliamq.topics.groups import GroupKey
 
-__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service"]
+__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service", "services_running"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,3 +192,8 @@ class ScheduleOwner(_Stored):
     service: str
     database_id: str = ""
     function: str = ""
+
+
+def services_running(registrations: Iterable[Registration], group: GroupKey) -> Sequence[str]:
+    """Return the names under which the workers of a group have registered on the broker."""
+    return sorted({registration.service for registration in registrations if group in registration.groups})

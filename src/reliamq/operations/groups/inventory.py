@@ -10,9 +10,8 @@ from dataclasses import replace
 from reliamq.app import Reliamq
 from reliamq.brokers import brokers_of, is_external, open_group_reader, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, members_of
-from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.entries import Registration, services_running
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, read_snapshot
-from reliamq.group_catalog.queries import services_running
 from reliamq.parts.paging import scan_of
 from reliamq.spi import (
     Backend,

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from reliamq.app import Internals
 from reliamq.brokers.groups import BACKFILL_PREFIX, LEFT_BY_BACKFILL, list_broker_groups
-from reliamq.deployment.registry.entries import Registration
-from reliamq.group_catalog.queries import ServiceGroups, locally_recorded, services_running, services_with_handlers
+from reliamq.deployment.registry.entries import Registration, services_running
+from reliamq.group_catalog.queries import ServiceGroups, locally_recorded, services_with_handlers
 from reliamq.history.tracking.reader import DATABASE_ERRORS
 from reliamq.history.tracking.tracker import open_tracker
 from reliamq.monitoring.findings import known_lag

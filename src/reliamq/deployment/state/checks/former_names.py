@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 
 from reliamq.brokers import open_group_reader
 from reliamq.brokers.verification import required_durability
-from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.entries import Registration, services_running
 from reliamq.deployment.registry.snapshot import Observed
 from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.checks.registrations import identify_among, read_registrations
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.group_catalog.queries import own_groups, services_running
+from reliamq.group_catalog.queries import own_groups
 from reliamq.group_catalog.retirements import retirements_in
 from reliamq.parts._finding_codes import Code, with_code
 from reliamq.runtime.text import format_count
