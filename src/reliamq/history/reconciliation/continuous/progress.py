@@ -8,7 +8,7 @@ outbox's database.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import pairwise
@@ -222,25 +222,22 @@ class ReconciliationProgress:
 
     def compact(self) -> None:
         """Merge adjacent segments that have no rows, and then the smallest ones until few enough remain."""
-        merged: list[Segment] = []
-        for segment in self.segments:
-            if merged and self._can_absorb(merged[-1], segment):
-                merged[-1] = _merge(merged[-1], segment)
-            else:
-                merged.append(segment)
+        self._merge_adjacent(self._can_absorb)
 
-        while len(merged) > MAX_SEGMENTS:
-            costs = [self._cost_of_merging(first, second) for first, second in pairwise(merged)]
+        segments = self.segments
+        while len(segments) > MAX_SEGMENTS:
+            costs = [self._cost_of_merging(first, second) for first, second in pairwise(segments)]
             index = costs.index(min(costs))
-            merged[index : index + 2] = [_merge(merged[index], merged[index + 1])]
-
-        self.segments = merged
+            segments[index : index + 2] = [_merge(segments[index], segments[index + 1])]
 
     def merge_up_to(self, rows: int) -> None:
         """Merge adjacent segments that together have at most this many rows."""
+        self._merge_adjacent(lambda first, second: first.size + second.size <= rows)
+
+    def _merge_adjacent(self, may_merge: Callable[[Segment, Segment], bool]) -> None:
         merged: list[Segment] = []
         for segment in self.segments:
-            if merged and merged[-1].size + segment.size <= rows:
+            if merged and may_merge(merged[-1], segment):
                 merged[-1] = _merge(merged[-1], segment)
             else:
                 merged.append(segment)
