@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, QueuePool, Table
+from sqlalchemy import Engine, QueuePool, Table
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency, outbox
-from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
+from reliamq.database import open_engine, open_sync_engine
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.database.pools import IdleTimer
@@ -24,7 +24,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
 from reliamq.stores.lock_table.environment import DatabaseMark
-from reliamq.stores.optional_tables import create_optional_tables, is_optional
+from reliamq.stores.optional_tables import create_feature_tables, create_optional_tables, is_optional
 from reliamq.stores.setup import SESSION_CONNECTION, TransactionSetup
 
 __all__ = ["Database", "create_tables_in"]
@@ -186,18 +186,10 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables
 
     if required := [table for table in extra_tables if not is_optional(table)]:
         try:
-            with lasting_faults(engine.url):
-                async with engine.begin() as connection:
-                    await connection.run_sync(_create_extra_tables, required)
+            await create_feature_tables(engine, required)
         except NotPermitted as error:
             names = " and ".join(table.fullname for table in required)
             remedy = f"add {names} with a migration (Alembic detects them from reliamq.metadata), and {error.remedy}"
             raise NotPermitted(error.url, error.right, remedy) from error
 
     await create_optional_tables(engine, [table for table in extra_tables if is_optional(table)])
-
-
-def _create_extra_tables(connection: Connection, tables: Sequence[Table]) -> None:
-    create_alone(connection)
-    for table in tables:
-        create_missing_tables(connection, table.metadata, [table])

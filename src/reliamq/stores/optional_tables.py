@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import groupby
 
-from sqlalchemy import URL, Connection, Table
+from sqlalchemy import URL, Table
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -14,7 +15,7 @@ from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError, NotPermitted
 
-__all__ = ["OPTIONAL_FOR", "create_optional_tables", "is_optional", "log_unavailable"]
+__all__ = ["OPTIONAL_FOR", "create_feature_tables", "create_optional_tables", "is_optional", "log_unavailable"]
 
 logger = logging.getLogger("reliamq.database")
 
@@ -34,9 +35,7 @@ async def create_optional_tables(engine: AsyncEngine, tables: Sequence[Table]) -
     for feature in dict.fromkeys(table.info[OPTIONAL_FOR] for table in tables):
         needed = [table for table in tables if table.info[OPTIONAL_FOR] == feature]
         try:
-            with permanent_errors(engine.url):
-                async with engine.begin() as connection:
-                    await connection.run_sync(_create, needed)
+            await create_feature_tables(engine, needed)
         except (ConfigurationError, NotPermitted, DBAPIError) as error:
             if isinstance(error, DBAPIError) and error.connection_invalidated:
                 raise
@@ -59,6 +58,10 @@ def log_unavailable(feature: str, url: URL, error: Exception) -> None:
     )
 
 
-def _create(connection: Connection, tables: Sequence[Table]) -> None:
-    create_alone(connection)
-    create_missing_tables(connection, tables[0].metadata, tables)
+async def create_feature_tables(engine: AsyncEngine, tables: Sequence[Table]) -> None:
+    """Create those of the tables that are missing, in one transaction."""
+    with permanent_errors(engine.url):
+        async with engine.begin() as connection:
+            await connection.run_sync(create_alone)
+            for metadata, its_tables in groupby(tables, key=lambda table: table.metadata):
+                await connection.run_sync(create_missing_tables, metadata, list(its_tables))
