@@ -12,7 +12,6 @@ from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of, open_group_reader
 from reliamq.brokers.composite import MEMBER_LABELS, members_of
 from reliamq.brokers.verification import label_findings, required_durability
-from reliamq.database import open_engine
 from reliamq.database.access import connect_for_reading
 from reliamq.database.schema.tables import absent_tables
 from reliamq.history.storage.sources import lacks_file
@@ -160,8 +159,8 @@ async def find_missing_tables(app: Reliamq) -> Sequence[Resource]:
             resources += [Resource("table", table.fullname, tenant=tenant) for table in missing]
 
         if databases.has_tenants and settings.database is not None:
-            async with open_engine(settings.database) as engine:
-                resources += [Resource("table", table.fullname) for table in await _missing_in(engine, shared)]
+            engine = await databases.main_engine("a lease")
+            resources += [Resource("table", table.fullname) for table in await _missing_in(engine, shared)]
 
     return resources
 

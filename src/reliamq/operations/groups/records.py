@@ -12,7 +12,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Internals, Reliamq, databases_of
-from reliamq.database import has_table, now_seconds, open_engine, permanent_errors
+from reliamq.database import has_table, now_seconds, permanent_errors
 from reliamq.database.access import connect_for_reading
 from reliamq.database.conflicts import is_conflict
 from reliamq.idempotency.tables import lease, placed, processed
@@ -101,10 +101,8 @@ async def open_records(app: Reliamq) -> AsyncIterator[GroupRecords]:
         engines = [await databases.engine(tenant) for tenant in tenants]
 
         if databases.has_tenants and settings.database is not None:  # it has the leases of all tenants
-            async with open_engine(settings.database) as shared:
-                yield GroupRecords([*engines, shared], settings.tables)
-        else:
-            yield GroupRecords(engines, settings.tables)
+            engines.append(await databases.main_engine("a lease"))
+        yield GroupRecords(engines, settings.tables)
 
 
 async def _copy_rows(engine: AsyncEngine, table: Table, topic: str, source: str, target: str) -> AsyncIterator[int]:
