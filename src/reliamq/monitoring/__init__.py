@@ -24,7 +24,7 @@ from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
 from reliamq.monitoring.status import (
     SagaStatus as SagaStatus,
     Status as Status,
-    open_outbox_reader as open_outbox_reader,
     open_status_reader as open_status_reader,
+    read_outbox_statuses as read_outbox_statuses,
     total_status as total_status,
 )

@@ -37,8 +37,8 @@ __all__ = [
     "SagaStatus",
     "Status",
     "count_outbox",
-    "open_outbox_reader",
     "open_status_reader",
+    "read_outbox_statuses",
     "total_status",
 ]
 
@@ -132,7 +132,7 @@ async def open_status_reader(
             listed_at = time.monotonic()
 
         paused = await read_pauses(specs, databases)
-        outboxes = await read_outboxes()
+        outboxes = await read_outbox_statuses(databases)
         if time.monotonic() >= checked_at + FINDINGS_SECONDS:
             findings = tuple(await run_checks(list_checks, CheckContext(databases, paused or {}, broker_status.errors)))
             checked_at = time.monotonic()
@@ -157,25 +157,18 @@ async def open_status_reader(
             status = await hook(status, databases)
         return status
 
-    async with brokers.open_status(specs) as read_brokers, open_outbox_reader(databases) as read_outboxes:
+    async with brokers.open_status(specs) as read_brokers, databases:
         yield read
 
 
-@asynccontextmanager
-async def open_outbox_reader(databases: Databases) -> AsyncIterator[Callable[[], Awaitable[OutboxStatuses]]]:
-    """Yield a function that returns the status of each outbox, and close `databases` afterwards.
+async def read_outbox_statuses(databases: Databases) -> OutboxStatuses:
+    """Return the status of each outbox.
 
-    The function raises OSError or a SQLAlchemy error if a single database fails, and a ReliamqError if the tenants
-    cannot be listed.
+    Raises OSError or a SQLAlchemy error if a single database fails, and a ReliamqError if the tenants cannot be listed.
     """
-
-    async def read() -> OutboxStatuses:
-        if not databases.has_outbox:
-            return {}
-        return await databases.for_each(partial(count_outbox, tables=databases.settings.tables))
-
-    async with databases:
-        yield read
+    if not databases.has_outbox:
+        return {}
+    return await databases.for_each(partial(count_outbox, tables=databases.settings.tables))
 
 
 def total_status(outboxes: OutboxStatuses) -> OutboxStatus:

@@ -25,9 +25,9 @@ from reliamq.monitoring import (
     MigrationStatus,
     Status,
     open_group_reader,
-    open_outbox_reader,
     outbox_delay_factor,
     poll_source,
+    read_outbox_statuses,
     total_status,
 )
 from reliamq.monitoring.ages import list_gaps
@@ -210,18 +210,16 @@ class OverviewPoller:
 
         databases = databases_of(app)
         if databases.has_outbox:
-            sources[OUTBOX] = (partial(_open_gracefully, self._open_outboxes), outbox_delay_factor(databases))
+            sources[OUTBOX] = (self._open_outboxes, outbox_delay_factor(databases))
 
         # The process that reconciles may be the only one with reconcile.every
         if databases.has_outbox and (app.settings.outbox.keep or app.settings.reconcile.every):
-            connect = partial(_open_gracefully, lambda: nullcontext(app.reconciliation_status))
-            sources[RECONCILIATION] = (connect, outbox_delay_factor(databases))
+            sources[RECONCILIATION] = (_query_source(app.reconciliation_status), outbox_delay_factor(databases))
 
-        sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
-        sources[REGISTRY] = (partial(_open_gracefully, lambda: nullcontext(partial(read_registry, app))), 0)
+        sources[PAUSES] = (_query_source(app.paused), 0)
+        sources[REGISTRY] = (_query_source(partial(read_registry, app)), 0)
 
-        connect = partial(_open_gracefully, lambda: nullcontext(partial(_read_deployment, app)))
-        sources[DEPLOYMENT] = (connect, DEPLOYMENT_DELAY_FACTOR)
+        sources[DEPLOYMENT] = (_query_source(partial(_read_deployment, app)), DEPLOYMENT_DELAY_FACTOR)
         return sources
 
     def refresh(self) -> None:
@@ -255,11 +253,10 @@ class OverviewPoller:
 
         async def read() -> Any:
             await self._read_losses(databases)
-            return await read_outboxes()
+            return await read_outbox_statuses(databases)
 
-        databases = databases_of(self._app)
-        async with open_outbox_reader(databases) as read_outboxes:
-            yield read
+        async with databases_of(self._app) as databases:
+            yield lambda: with_grace_period(read())
 
     async def _read_losses(self, databases: Databases) -> None:
         try:
@@ -418,8 +415,6 @@ async def _read_deployment(app: Reliamq) -> Status:
         return await migration.status(Status(None, (), None, findings=findings), databases)
 
 
-@asynccontextmanager
-async def _open_gracefully(connect: Connect) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
-    """Connect to a database source, whose running query gets a grace period on cancellation."""
-    async with connect() as read:
-        yield lambda: with_grace_period(read())
+def _query_source(query: Callable[[], Awaitable[Any]]) -> Connect:
+    """Return a database source whose query opens its own connection, and gets a grace period on cancellation."""
+    return lambda: nullcontext(lambda: with_grace_period(query()))

@@ -10,7 +10,7 @@ from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.history.tracking.tracker import open_tracker
 from reliamq.monitoring.assessment import UNATTENDED_SECONDS
-from reliamq.monitoring.status import open_outbox_reader
+from reliamq.monitoring.status import read_outbox_statuses
 from reliamq.operations.declaration import find_missing_tables
 from reliamq.parts.rules import Audit, Rule, names_of
 from reliamq.runtime.errors import summarize_error
@@ -92,8 +92,8 @@ async def _check_databases(audit: Audit, app: Reliamq) -> None:
 
 
 async def _check_relays(audit: Audit, app: Reliamq) -> None:
-    async with open_outbox_reader(databases_of(app)) as read_outboxes:
-        outboxes = await read_outboxes()
+    async with databases_of(app) as databases:
+        outboxes = await read_outbox_statuses(databases)
 
     for tenant, outbox in outboxes.items():
         subject = "outbox" if tenant is None else f"outbox of tenant '{tenant}'"
