@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, TypeVar
 
 import anyio
 
@@ -45,6 +45,8 @@ from reliamq.ui.system.registry import Registrations, read_registry
 from reliamq.ui.system.results import DataLoss, ServiceProblem
 
 __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
+
+T = TypeVar("T")
 
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
@@ -289,7 +291,7 @@ class OverviewPoller:
 
         rows = self._group_rows()
         outbox = self._outbox_status()
-        reconciliation = self._reconciliation_status()
+        reconciliation = self._latest(RECONCILIATION, ReconciliationStatus)
         unchecked = self._results.get(OTHER_GROUPS)
         deployment = self._deployment_status()
         max_age = 3 * self._app.settings.reconcile.every + RECONCILIATION_GRACE
@@ -323,8 +325,7 @@ class OverviewPoller:
             await self._audit.has_result.wait()
 
     def registry(self) -> Registrations:
-        result = self._results.get(REGISTRY)
-        return result if isinstance(result, Registrations) else Registrations()
+        return self._latest(REGISTRY, Registrations) or Registrations()
 
     def losses(self) -> Mapping[str, datetime]:
         """Return when a `database` and a `broker` last lost data. A loss stays while its record cannot be read."""
@@ -332,8 +333,7 @@ class OverviewPoller:
 
     def gaps(self) -> list[tuple[str, str]]:
         """Return the topics, groups and brokers whose messages are in no figure, each with the reason."""
-        brokers = [label for label in self._sources if label not in OTHER_SOURCES]
-        silent = [label for label in brokers if not isinstance(self._results.get(label), Sequence)]
+        silent = [label for label, result in self._broker_results().items() if not isinstance(result, Sequence)]
         return list_gaps(self._deployment_status().findings, silent)
 
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
@@ -347,11 +347,11 @@ class OverviewPoller:
         return [label for label, result in self._broker_results().items() if isinstance(result, Exception)]
 
     def _broker_results(self) -> Mapping[str, Any]:
-        return {label: result for label, result in self._results.items() if label not in OTHER_SOURCES}
+        return {label: self._results.get(label) for label in self._sources if label not in OTHER_SOURCES}
 
     def _group_rows(self) -> list[GroupRow]:
         responses = [result for result in self._broker_results().values() if isinstance(result, Sequence)]
-        all_responded = len(responses) == len(self._sources.keys() - set(OTHER_SOURCES))
+        all_responded = len(responses) == len(self._broker_results())
         groups = mark_cut_off(chain.from_iterable(responses), self._deployment_status().findings)
         statuses = {(status.topic, status.group): status for status in groups}
         pauses = self._results.get(PAUSES)
@@ -380,13 +380,13 @@ class OverviewPoller:
             return total_status(result)
         return None
 
-    def _reconciliation_status(self) -> ReconciliationStatus | None:
-        result = self._results.get(RECONCILIATION)
-        return result if isinstance(result, ReconciliationStatus) else None
+    def _latest(self, label: str, kind: type[T]) -> T | None:
+        """Return the result of a source, or None if it has failed or has not responded yet."""
+        result = self._results.get(label)
+        return result if isinstance(result, kind) else None
 
     def _deployment_status(self) -> Status:
-        result = self._results.get(DEPLOYMENT)
-        return result if isinstance(result, Status) else Status(None, (), None)
+        return self._latest(DEPLOYMENT, Status) or Status(None, (), None)
 
     def _error_messages(self) -> list[str]:
         """Return the errors in the order of the sources, so that the broker or the outbox comes first."""
