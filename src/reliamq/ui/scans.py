@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from math import inf
 
 from reliamq.app import Reliamq
 from reliamq.ui.background import BackgroundTasks, describe_cause
@@ -67,7 +66,6 @@ class Scan:
         error: The error that aborted the scan, or an empty string.
         is_truncated: Whether the scan stopped at a limit.
         has_results: Set at the first match, or at the end of the scan.
-        expires_at: When the cached scan becomes stale, on the monotonic clock.
     """
 
     def __init__(self) -> None:
@@ -77,7 +75,6 @@ class Scan:
         self.is_truncated = False
         self.has_results = asyncio.Event()
         self.finished = asyncio.Event()
-        self.expires_at = inf
         self._buckets: dict[str, FailureTally] = {}
         self._by_ref: dict[str, Failure] = {}
 
@@ -101,10 +98,7 @@ class Scan:
     def failures(self, params: Filter) -> Iterator[Failure]:
         return (failure for bucket in self.buckets(params) for failure in bucket.failures.values())
 
-    def finish(self, duration: float) -> None:
-        """Mark the scan as finished after `duration` seconds, and set its expiry."""
-        ttl = MIN_TTL_SECONDS if self.error else min(max(MIN_TTL_SECONDS, TTL_FACTOR * duration), MAX_TTL_SECONDS)
-        self.expires_at = time.monotonic() + ttl
+    def finish(self) -> None:
         self.has_results.set()
         self.finished.set()
 
@@ -146,16 +140,14 @@ class ScanCache:
         key = (params.place, params.q.strip())
         if key in self._entries:
             cached, _ = self._entries[key]
-            if time.monotonic() < cached.expires_at:
-                return cached, False
-            self._evict(key)
-        elif len(self._entries) >= MAX_CACHED_SCANS:
+            return cached, False
+
+        if len(self._entries) >= MAX_CACHED_SCANS:
             self._evict(next(iter(self._entries)))  # the oldest
 
         scan = Scan()
-        started_at = time.monotonic()
         task = self._background.start(self._run_until_expiry(key, scan))
-        task.add_done_callback(lambda _: _abort_if_unfinished(scan, started_at))  # even if the task never started
+        task.add_done_callback(lambda _: self._discard(key, scan))  # even if the task never started
         self._entries[key] = (scan, task)
         return scan, True
 
@@ -165,10 +157,19 @@ class ScanCache:
             await self._fill(scan, *key)
         except Exception as error:  # shown on the page
             scan.error = describe_cause(error)
-        scan.finish(time.monotonic() - started_at)
+        scan.finish()
 
-        await asyncio.sleep(scan.expires_at - time.monotonic())
-        del self._entries[key]
+        ttl = min(max(MIN_TTL_SECONDS, TTL_FACTOR * (time.monotonic() - started_at)), MAX_TTL_SECONDS)
+        await asyncio.sleep(MIN_TTL_SECONDS if scan.error else ttl)
+
+    def _discard(self, key: CacheKey, scan: Scan) -> None:
+        """Remove a scan from the cache when its task has ended, whether it has expired or was cancelled."""
+        if key in self._entries and self._entries[key][0] is scan:
+            del self._entries[key]
+
+        if not scan.finished.is_set():
+            scan.error = "the scan was aborted, because messages changed while it ran; try again"
+            scan.finish()
 
     async def _fill(self, scan: Scan, place: Place, text: str) -> None:
         source = failed_messages_in(place, self._app)
@@ -183,12 +184,6 @@ class ScanCache:
                 await asyncio.sleep(0)  # let requests run between pages
 
         scan.is_truncated = source.is_truncated
-
-
-def _abort_if_unfinished(scan: Scan, started_at: float) -> None:
-    if not scan.finished.is_set():
-        scan.error = "the scan was aborted, because messages changed while it ran; try again"
-        scan.finish(time.monotonic() - started_at)
 
 
 def epoch_hour(timestamp: datetime) -> int:
