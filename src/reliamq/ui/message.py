@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import base64
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from typing import Any, Literal
 
 from pydantic import Field
+from sqlalchemy.ext.asyncio import AsyncEngine
 from starlette.exceptions import HTTPException
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Reliamq
 from reliamq.history.results import MessageHistory
 from reliamq.operations.bodies import MAX_SHOWN_BYTES, has_codec, show_body
 from reliamq.operations.failures import DeadLetterQueue
@@ -27,7 +27,7 @@ from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.filters import failure_ref, non_sensitive_topics
 from reliamq.ui.params import Params
 from reliamq.ui.search import all_messages
-from reliamq.ui.tenants import select_tenants
+from reliamq.ui.tenants import read_databases, select_tenants
 from reliamq.ui.text import as_json, key_text
 
 __all__ = ["MessageParams", "Whereabouts", "locate_message"]
@@ -146,34 +146,32 @@ class _Lookup:
         self._result = Whereabouts(params.id, sightings=[], troubles=[], history=[], notes=[])
 
     async def run(self) -> Whereabouts:
-        await self._try("The dead-letter queue", self._search_dead_letters)
-        await self._try("The outbox", self._search_outboxes)
-        await self._try("The history", self._search_history)
+        await self._try("The dead-letter queue", with_timeout(self._search_dead_letters()))
+        await self._try("The outbox", self._search_outboxes())
+        await self._try("The history", with_timeout(self._search_history()))
         return self._result
 
-    async def _try(self, source: str, search: Callable[[], Awaitable[list[Sighting]]]) -> None:
+    async def _try(self, source: str, search: Awaitable[None]) -> None:
         try:
-            self._result.sightings.extend(await with_timeout(search()))
+            await search
         except Exception as error:  # shown on the page
             self._result.troubles.append(f"{source} cannot be read: {describe_cause(error)}")
 
-    async def _search_dead_letters(self) -> list[Sighting]:
+    async def _search_dead_letters(self) -> None:
         matches = await DeadLetterQueue(self._app).find([self._broker_id])
-        return [await self._from_dead_letter(record) for record in matches.records]
+        self._result.sightings.extend([await self._from_dead_letter(record) for record in matches.records])
 
-    async def _search_outboxes(self) -> list[Sighting]:
-        for tenant in await select_tenants(self._app, self._params.tenant):
-            source = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
-            await self._try(source, partial(self._search_outbox, tenant))
-        return []  # each outbox has added its own results
+    async def _search_outboxes(self) -> None:
+        tenants = await select_tenants(self._app, self._params.tenant)
+        by_tenant, troubles = await read_databases(self._app, tenants, self._search_outbox, "The outbox")
+        self._result.sightings.extend(sighting for tenant in tenants for sighting in by_tenant.get(tenant, ()))
+        self._result.troubles.extend(troubles)
 
-    async def _search_outbox(self, tenant: str | None) -> list[Sighting]:
-        async with databases_of(self._app) as databases:
-            engine = await databases.engine(tenant)
-            rows = await find_rows(engine, self._app.settings.tables, self._params.id)
+    async def _search_outbox(self, engine: AsyncEngine, tenant: str | None) -> list[Sighting]:
+        rows = await find_rows(engine, self._app.settings.tables, self._params.id)
         return [await self._from_row(row, tenant) for row in rows]
 
-    async def _search_history(self) -> list[Sighting]:
+    async def _search_history(self) -> None:
         history = await self._app.history(self._params.id, tenant=self._params.tenant or None)
         self._result.notes.extend(history.notes)
         self._result.history.extend(
@@ -181,7 +179,6 @@ class _Lookup:
             for message in all_messages(history.messages)
             if _broker_id(message.id, message.tenant) == _broker_id(self._params.id, message.tenant)
         )
-        return []  # the history has no bodies
 
     async def _from_dead_letter(self, record: DeadLetterRecord) -> Sighting:
         return Sighting(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
 import anyio
@@ -14,7 +14,7 @@ from reliamq.database import READING
 from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.failed_messages import tenant_names
 
-__all__ = ["MAX_CONCURRENT_QUERIES", "read_databases", "read_outboxes", "select_tenants"]
+__all__ = ["read_concurrently", "read_databases", "read_outboxes", "select_tenants"]
 
 T = TypeVar("T")
 
@@ -46,23 +46,30 @@ async def read_databases(
 ) -> tuple[dict[str | None, T], list[str]]:
     """Like `read_outboxes`, but call `read` with the engine and the tenant, and begin each error with `subject`."""
     results: dict[str | None, T] = {}
+
+    async def read_one(tenant: str | None) -> None:
+        results[tenant] = await read(await databases.engine(tenant), tenant)
+
+    names = {tenant: subject if tenant is None else f"{subject} of tenant '{tenant}'" for tenant in tenants}
+    async with databases_of(app) as databases:
+        await databases.start_refreshing()  # otherwise each query would list the tenants again
+        troubles = await read_concurrently(names, read_one)
+    return results, troubles
+
+
+async def read_concurrently(names: Mapping[T, str], read: Callable[[T], Awaitable[None]]) -> list[str]:
+    """Call `read` for each key of `names`, and return a message that begins with its name for each call that fails."""
     troubles: list[str] = []
     slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)
 
-    async def connect_and_read(tenant: str | None) -> T:
-        return await read(await databases.engine(tenant), tenant)
-
-    async def read_one(tenant: str | None) -> None:
+    async def try_read(source: T) -> None:
         try:
             async with slots:
-                results[tenant] = await with_timeout(connect_and_read(tenant))
+                await with_timeout(read(source))
         except Exception as error:  # shown on the page
-            source = subject if tenant is None else f"{subject} of tenant '{tenant}'"
-            troubles.append(f"{source} cannot be read: {describe_cause(error)}")
+            troubles.append(f"{names[source]} cannot be read: {describe_cause(error)}")
 
-    async with databases_of(app) as databases:
-        await databases.start_refreshing()  # otherwise each query would list the tenants again
-        async with anyio.create_task_group() as tasks:
-            for tenant in tenants:
-                tasks.start_soon(read_one, tenant)
-    return results, sorted(troubles)
+    async with anyio.create_task_group() as tasks:
+        for source in names:
+            tasks.start_soon(try_read, source)
+    return sorted(troubles)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-import anyio
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
@@ -17,10 +16,9 @@ from reliamq.history.storage.store import StoredEvent
 from reliamq.telemetry.errors import storable
 from reliamq.ui.activity.cache import row_limit
 from reliamq.ui.activity.records import describe_source
-from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.retries.attempts import find_scheduled_ids, read_last_failures
 from reliamq.ui.retries.results import MAX_MESSAGES, RetryList, RetryRow
-from reliamq.ui.tenants import MAX_CONCURRENT_QUERIES, select_tenants
+from reliamq.ui.tenants import read_concurrently, select_tenants
 from reliamq.ui.topics import GroupParams
 
 __all__ = ["GroupRetryParams", "list_group_retries"]
@@ -58,7 +56,6 @@ class _RetrySearch:
         self._group = (params.topic, params.group)
         self._is_own = any((handler.topic.name, handler.group) == self._group for handler in app.handlers)
         self._tenants = set(tenants)
-        self._slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)
 
         self._listed_ids: set[str] = set()
         self._gap: str | None = None
@@ -71,7 +68,7 @@ class _RetrySearch:
             await self._read_histories()
 
         rows = [self._row(message_id) for message_id in self._listed_ids | self._failures.keys()]
-        return RetryList.of(rows, self._notes(), sorted(self._troubles), is_complete=self._gap is None)
+        return RetryList.of(rows, self._notes(), self._troubles, is_complete=self._gap is None)
 
     async def _read_broker(self) -> Backlog | UnknownBacklog:
         reader = BacklogReader(brokers_of(self._app.backend), self._app.specs())
@@ -92,10 +89,8 @@ class _RetrySearch:
     async def _read_histories(self) -> None:
         async with databases_of(self._app) as databases, open_sources(databases) as sources:
             await databases.start_refreshing()  # otherwise each query would list the tenants again
-            found = await self._find_sources(sources)
-            async with anyio.create_task_group() as tasks:
-                for source in found:
-                    tasks.start_soon(self._try_history, source)
+            names = {source: describe_source(source) for source in await self._find_sources(sources)}
+            self._troubles = await read_concurrently(names, self._read_history)
 
     async def _find_sources(self, sources: Sources) -> Sequence[Source | RemoteSource]:
         if self._is_own:
@@ -103,13 +98,6 @@ class _RetrySearch:
 
         others = [source for tenant in self._tenants or [None] for source in await sources.others(tenant)]
         return list({(source.service, source.tenant): source for source in others}.values())
-
-    async def _try_history(self, source: Source | RemoteSource) -> None:
-        try:
-            async with self._slots:
-                await with_timeout(self._read_history(source))
-        except Exception as error:  # shown on the page
-            self._troubles.append(f"{describe_source(source)} cannot be read: {describe_cause(error)}")
 
     async def _read_history(self, source: Source | RemoteSource) -> None:
         ids = {message_id for message_id in self._listed_ids if source.tenant in (None, self._tenant_of(message_id))}
