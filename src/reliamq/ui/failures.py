@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import heapq
-import math
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from pydantic import Field
 
 from reliamq.ui.filters import Failure, Filter
+from reliamq.ui.params import paginate
 from reliamq.ui.scans import FailureTally, Scan, epoch_hour
 
 __all__ = ["FailureGroups", "FailureList", "PagedFilter", "group_failures", "list_failures"]
@@ -112,8 +112,5 @@ def group_failures(scan: Scan, params: Filter, unavailable: list[str]) -> Failur
 
 def list_failures(scan: Scan, params: PagedFilter, unavailable: list[str]) -> FailureList:
     failures = sorted(scan.failures(params), key=lambda failure: failure.failed_at, reverse=True)
-    pages = max(1, math.ceil(len(failures) / PAGE_SIZE))
-    page = min(params.page, pages)
-
-    start = (page - 1) * PAGE_SIZE
-    return FailureList(len(failures), page, pages, failures[start : start + PAGE_SIZE], Progress.of(scan, unavailable))
+    shown, page, pages = paginate(failures, params.page, PAGE_SIZE)
+    return FailureList(len(failures), page, pages, shown, Progress.of(scan, unavailable))

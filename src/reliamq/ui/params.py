@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import parse_qsl
 
@@ -10,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-__all__ = ["MAX_BODY_BYTES", "Params", "is_from_browser", "parse_params", "wants_json"]
+__all__ = ["MAX_BODY_BYTES", "Params", "is_from_browser", "paginate", "parse_params", "wants_json"]
 
 MAX_BODY_BYTES = 100_000
 MAX_ERRORS_SHOWN = 5
@@ -25,6 +26,7 @@ class Params(BaseModel):
 
 
 P = TypeVar("P", bound=Params)
+T = TypeVar("T")
 
 
 def wants_json(request: Request) -> bool:
@@ -77,3 +79,10 @@ def _pairs_to_dict(pairs: list[tuple[str, str]]) -> dict[str, Any]:
         else:
             values[name] = value
     return values
+
+
+def paginate(items: list[T], page: int, size: int) -> tuple[list[T], int, int]:
+    """Return the items of a page, its number and the number of pages. A page after the last one selects the last."""
+    pages = max(1, math.ceil(len(items) / size))
+    page = min(page, pages)
+    return items[(page - 1) * size : page * size], page, pages

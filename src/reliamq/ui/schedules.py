@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -16,7 +15,7 @@ from reliamq.app import Reliamq
 from reliamq.database import has_table, now_seconds
 from reliamq.outbox.table import outbox_tables
 from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduleCursor
-from reliamq.ui.params import Params
+from reliamq.ui.params import Params, paginate
 from reliamq.ui.tenants import read_outboxes, select_tenants
 
 __all__ = ["ScheduleList", "ScheduleParams", "list_schedules"]
@@ -68,9 +67,7 @@ async def list_schedules(app: Reliamq, params: ScheduleParams) -> ScheduleList:
     tenants = sorted(await select_tenants(app, params.tenant), key=str)
     entries = [(tenant, schedule) for tenant in tenants for schedule in schedules]
 
-    pages = max(1, math.ceil(len(entries) / PAGE_SIZE))
-    page = min(params.page, pages)
-    shown = entries[(page - 1) * PAGE_SIZE : page * PAGE_SIZE]
+    shown, page, pages = paginate(entries, params.page, PAGE_SIZE)
 
     read = partial(_read_progress, outbox_tables(app.settings.tables).schedule)
     by_tenant, troubles = await read_outboxes(app, {tenant for tenant, _ in shown}, read)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -10,6 +9,7 @@ from typing import Literal
 from pydantic import Field
 
 from reliamq.history.results import ReconciliationStatus
+from reliamq.ui.params import paginate
 from reliamq.ui.reconciliation.cache import CheckParams, CheckState
 from reliamq.ui.reconciliation.check import AffectedMessages, CheckResult, State
 from reliamq.ui.reconciliation.summary import CheckSummary
@@ -66,10 +66,7 @@ def build_report(
         return ReconciliationReport(check, continuous)
 
     matching = [entry for entry in result.affected if params.matches(entry)]
-    pages = max(1, math.ceil(len(matching) / LISTS_PER_PAGE))
-    page = min(params.page, pages)
-
-    shown = matching[(page - 1) * LISTS_PER_PAGE : page * LISTS_PER_PAGE]
+    shown, page, pages = paginate(matching, params.page, LISTS_PER_PAGE)
     if not params.topic or len({(entry.tenant, entry.group) for entry in matching}) > 1:
         shown = [replace(entry, ids=entry.ids[:EXAMPLE_IDS]) for entry in shown]
 
