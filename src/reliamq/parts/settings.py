@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Iterator, Mapping
 from functools import cached_property
@@ -19,6 +18,7 @@ from pydantic import (
     field_validator,
 )
 
+from reliamq.parts._validators import accept_path
 from reliamq.parts.connecting import contradictions, described
 from reliamq.parts.credentials import PASSWORD_SETTINGS, CredentialSource, Provider, check_provider
 from reliamq.parts.tls import reloading_ssl_context
@@ -91,15 +91,8 @@ class CredentialSettings(CheckedSettings):
     password_file: str | None = Field(default=None, min_length=1)
     credentials: str | Provider | None = Field(default=None, repr=False)
 
-    @field_validator("password_file", mode="before")
-    @classmethod
-    def _accept_path(cls, value: object) -> object:
-        return os.fspath(value) if isinstance(value, os.PathLike) else value
-
-    @field_validator("credentials", mode="before")
-    @classmethod
-    def _check_provider(cls, value: object) -> object:
-        return check_provider(value)
+    _accept_path = field_validator("password_file", mode="before")(accept_path)
+    _check_provider = field_validator("credentials", mode="before")(check_provider)
 
     @cached_property
     def credential_source(self) -> CredentialSource | None:

@@ -43,7 +43,7 @@ from reliamq.settings.registry import RegistrySettings
 from reliamq.settings.section import Section
 from reliamq.settings.services import check_dashboard_token, check_dashboard_url
 from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource, variable_name
-from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
+from reliamq.settings.tables import DEFAULT_PREFIX, SCHEMA_FORM, check_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
 
 __all__ = [
@@ -261,15 +261,8 @@ with warnings.catch_warnings():
             schema: A PostgreSQL schema or a MySQL database. If None or empty, the connection's default is used.
         """
 
-        prefix: str = DEFAULT_PREFIX
+        prefix: Annotated[str, AfterValidator(check_prefix)] = DEFAULT_PREFIX
         schema: str | None = None  # type: ignore[assignment]  # as above
-
-        @field_validator("prefix")
-        @classmethod
-        def _check_prefix(cls, value: str) -> str:
-            if not is_prefix(value):
-                raise ValueError(f"must be {PREFIX_FORM}")
-            return value
 
         @field_validator("schema")
         @classmethod
@@ -294,7 +287,7 @@ with warnings.catch_warnings():
         database: str = Field(default="", repr=False)
         url: Annotated[str, AfterValidator(check_dashboard_url)] = ""
         token: Annotated[SecretStr, AfterValidator(check_dashboard_token)] = SecretStr("")
-        prefix: str = DEFAULT_PREFIX
+        prefix: Annotated[str, AfterValidator(check_prefix)] = DEFAULT_PREFIX
         schema: str | None = None  # type: ignore[assignment]  # as above
 
         @model_validator(mode="after")
@@ -318,13 +311,6 @@ with warnings.catch_warnings():
             if value and "://" not in value:
                 raise ValueError("is not a URL; write something like postgresql://host/billing")
             return value.strip()  # a secret that is mounted as a file ends with a line break
-
-        @field_validator("prefix")
-        @classmethod
-        def _check_prefix(cls, value: str) -> str:
-            if not is_prefix(value):
-                raise ValueError(f"must be {PREFIX_FORM}")
-            return value
 
         @field_validator("schema")
         @classmethod

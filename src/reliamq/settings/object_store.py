@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 from datetime import timedelta
 
 from pydantic import Field, field_validator
 
+from reliamq.parts._validators import accept_path, strip_or_none
 from reliamq.settings.durations import Duration
 from reliamq.settings.section import Section
 
@@ -35,12 +35,8 @@ class ObjectStoreSettings(Section):
     options: dict[str, str | bool | int] = Field(default_factory=dict, repr=False)
     timeout: Duration = Field(default=timedelta(seconds=60), gt=timedelta(0), le=timedelta(hours=1))
 
-    @field_validator("url", mode="before")
-    @classmethod
-    def _accept_path(cls, value: object) -> object:
-        if isinstance(value, os.PathLike):
-            return os.fspath(value)
-        return (value.strip() or None) if isinstance(value, str) else value
+    _accept_path = field_validator("url", mode="before")(accept_path)
+    _strip_whitespace = field_validator("url", mode="before")(strip_or_none)
 
     @field_validator("url")
     @classmethod

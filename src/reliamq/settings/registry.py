@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from datetime import timedelta
 from typing import Self
@@ -10,6 +9,7 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, SecretStr, field_validator, model_validator
 
+from reliamq.parts._validators import accept_path, strip_or_none
 from reliamq.parts.credentials import PASSWORD_SETTINGS, Provider, check_provider
 from reliamq.settings.durations import Duration
 from reliamq.settings.section import Section
@@ -59,21 +59,9 @@ class RegistrySettings(Section):
         """Whether the connection is encrypted."""
         return (self.url or "").lower().startswith("https://")
 
-    @field_validator("url", "username", "password", "token", mode="before")
-    @classmethod
-    def _strip_whitespace(cls, value: object) -> object:
-        # A secret that is mounted as a file ends with a line break
-        return (value.strip() or None) if isinstance(value, str) else value
-
-    @field_validator("password_file", *_TLS_FILES, mode="before")
-    @classmethod
-    def _accept_path(cls, value: object) -> object:
-        return os.fspath(value) if isinstance(value, os.PathLike) else value
-
-    @field_validator("credentials", mode="before")
-    @classmethod
-    def _check_provider(cls, value: object) -> object:
-        return check_provider(value)
+    _strip_whitespace = field_validator("url", "username", "password", "token", mode="before")(strip_or_none)
+    _accept_path = field_validator("password_file", *_TLS_FILES, mode="before")(accept_path)
+    _check_provider = field_validator("credentials", mode="before")(check_provider)
 
     @field_validator("url")
     @classmethod
