@@ -24,11 +24,12 @@ from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.output.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.cli.runner import run_async
 from reliamq.settings import masked
+from reliamq.settings.app_path import is_app_path
 from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
 from reliamq.telemetry.logs import enable_loggers
 
-__all__ = ["check_topic", "load_app", "load_app_to_change", "load_shared_app", "log_to_stderr"]
+__all__ = ["check_topic", "find_memory_broker", "load_app", "load_app_to_change", "load_shared_app", "log_to_stderr"]
 
 
 def load_app(target: str) -> Reliamq:
@@ -55,18 +56,9 @@ def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
     This also looks up the topics of its schedules, except for a server, which does so in its own event loop.
     """
     app = load_app(target)
-    try:
-        in_memory = [
-            backend
-            for backend in brokers_of(app.backend).backends()
-            if not backend.capabilities.shared_between_processes
-        ]
-    except ReliamqError as error:
-        fail(str(error))
-
-    if in_memory:
+    if (url := find_memory_broker(app)) is not None:
         fail(
-            f"{masked(in_memory[0].url)} is in the memory of one process, so this command cannot reach it; "
+            f"{url} is in the memory of one process, so this command cannot reach it; "
             "use embedded:///file.db or a networked broker"
         )
 
@@ -83,6 +75,17 @@ def load_app_to_change(target: str) -> Reliamq:
     app = load_shared_app(target)
     run_async(Internals(app).prepare_change)
     return app
+
+
+def find_memory_broker(app: Reliamq) -> str | None:
+    """Return the masked URL of a broker that processes cannot share. Exit with code 2 if the settings are invalid."""
+    try:
+        backends = brokers_of(app.backend).backends()
+    except ReliamqError as error:
+        fail(str(error))
+
+    urls = (masked(backend.url) for backend in backends if not backend.capabilities.shared_between_processes)
+    return next(urls, None)
 
 
 def check_topic(app: Reliamq, name: str) -> None:
@@ -129,7 +132,7 @@ def log_to_stderr(target: str, level: LogLevel | None, log_format: LogFormat | N
 def _check_target(target: str, module_name: str, attribute: str) -> None:
     """Exit with code 2 if `target` is not `MODULE:APP`, and suggest a correction if it looks like a file path."""
     module = module_name.removesuffix(".py").replace("\\", "/").strip("./").replace("/", ".")
-    if not all(part.isidentifier() for part in f"{module}.{attribute or 'app'}".split(".")):
+    if not is_app_path(f"{module}:{attribute or 'app'}"):
         fail(f"'{target}' is not MODULE:APP; write something like orders:app")
     if module != module_name or not attribute:
         fail(f"'{target}' is not MODULE:APP; write {module}:{attribute or 'app'}")

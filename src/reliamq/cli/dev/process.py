@@ -13,8 +13,7 @@ import anyio
 import typer
 
 from reliamq.app import Internals, Reliamq, databases_of
-from reliamq.brokers import brokers_of
-from reliamq.cli.application import load_app, log_to_stderr
+from reliamq.cli.application import find_memory_broker, load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption
 from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_report
 from reliamq.cli.dev.history import run_with_history
@@ -28,8 +27,7 @@ from reliamq.cli.processes.watchdog import ParentWatchdog
 from reliamq.cli.runner import run_async, serve
 from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
 from reliamq.runtime.errors import summarize_error
-from reliamq.settings import masked
-from reliamq.spi import ReliamqError
+from reliamq.settings.app_path import is_app_path
 
 CHECK_TIMEOUT_SECONDS = 10.0
 STOP_MARGIN_SECONDS = 15.0
@@ -108,18 +106,12 @@ def _load(target: str) -> Reliamq:
             raise typer.Exit(EXIT_REFUSED) from None
         raise
 
-    try:
-        backends = brokers_of(app.backend).backends()
-    except ReliamqError as error:
-        fail(str(error))
-
-    for backend in backends:
-        if not backend.capabilities.shared_between_processes:
-            fail(
-                f"{masked(backend.url)} keeps its messages in memory, so every reload would lose them; "
-                "use embedded:///broker.db or a networked broker",
-                EXIT_REFUSED,
-            )
+    if (url := find_memory_broker(app)) is not None:
+        fail(
+            f"{url} keeps its messages in memory, so every reload would lose them; "
+            "use embedded:///broker.db or a networked broker",
+            EXIT_REFUSED,
+        )
     return app
 
 
@@ -140,9 +132,8 @@ def _check_database(app: Reliamq) -> bool:
 
 def _is_mistyped(target: str) -> bool:
     """Return whether the target is malformed or its package is missing, so that editing a file will not help."""
-    module, _, attribute = target.partition(":")
-    is_well_formed = all(part.isidentifier() for part in f"{module}.{attribute}".split("."))
-    return not is_well_formed or module.endswith(".py") or find_spec(module.partition(".")[0]) is None
+    module = target.partition(":")[0]
+    return not is_app_path(target) or module.endswith(".py") or find_spec(module.partition(".")[0]) is None
 
 
 def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None], is_checked: bool) -> int:
