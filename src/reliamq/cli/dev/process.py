@@ -74,11 +74,11 @@ def main(
     serving: AbstractAsyncContextManager[None] = nullcontext()
     uses_password = False
     if dashboard_socket is not None:
-        from reliamq.cli.dev.dashboard import Dashboard  # it needs the extra
+        from reliamq.cli.dev.dashboard import serving_dashboard  # these need the extra
+        from reliamq.cli.processes.ui_server import needs_password
 
-        dashboard = Dashboard(app, dashboard_socket, password)
-        serving = dashboard.serving()
-        uses_password = dashboard.uses_password
+        serving = serving_dashboard(app, dashboard_socket, password)
+        uses_password = needs_password(app.settings.ui)
 
     stop_seconds = app.settings.worker.stop_deadline.total_seconds() + STOP_MARGIN_SECONDS
     watchdog.kill_after = stop_seconds
