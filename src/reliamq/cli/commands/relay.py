@@ -78,7 +78,7 @@ async def run_relay(app: Reliamq, stop: anyio.Event) -> None:
         return
 
     async with app.outbox_store() as store:
-        counted = _CountingStore(WithoutCleaning(store))
+        counted = _CountingStore(store)
         logger.info("relaying from %s to %s", masked(app.settings.database or ""), masked(app.backend.url))
         try:
             async with background_tasks(report_periodically(counted.report)):
@@ -87,14 +87,11 @@ async def run_relay(app: Reliamq, stop: anyio.Event) -> None:
             counted.report()
 
 
-class _CountingStore:
+class _CountingStore(WithoutCleaning):
     """Wraps the relay's outbox store, and counts the confirmed and rejected messages."""
 
     def __init__(self, store: OutboxClaims) -> None:
-        self._store = store
-        self.claim = store.claim
-        self.clean = store.clean
-        self._peek = getattr(store, "_peek", None)  # see `reliamq.outbox.quiet`
+        super().__init__(store)
         self._confirmed = 0
         self._rejected = 0
 
@@ -109,6 +106,6 @@ class _CountingStore:
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         """Record the outcomes as `reliamq.spi.OutboxClaims.settle` specifies, and then count the rows."""
-        await self._store.settle(relay, confirmed=confirmed, rejected=rejected)
+        await super().settle(relay, confirmed=confirmed, rejected=rejected)
         self._confirmed += len(confirmed)
         self._rejected += len(rejected)
