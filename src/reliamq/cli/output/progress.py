@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 from reliamq.cli.output.terminal import print_notice
+from reliamq.runtime.log_throttle import LogThrottle
 
 __all__ = ["progress_printer"]
 
@@ -14,12 +14,11 @@ INTERVAL_SECONDS = 2.0
 
 def progress_printer() -> Callable[[str], None]:
     """Return a function that prints its text at most every two seconds. A quick command therefore prints nothing."""
-    printed_at = time.monotonic()
+    throttle = LogThrottle(INTERVAL_SECONDS)
+    throttle.admit()  # starts the first interval
 
     def print_progress(text: str) -> None:
-        nonlocal printed_at
-        if time.monotonic() - printed_at >= INTERVAL_SECONDS:
-            printed_at = time.monotonic()
+        if throttle.admit():
             print_notice(text)
 
     return print_progress

@@ -14,6 +14,7 @@ from rich.table import Table
 from reliamq.cli.proving.move import COORDINATOR, Move
 from reliamq.cli.proving.plan import Plan
 from reliamq.cli.proving.proof import ProofProgress, Result
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.settings import masked
 
 __all__ = ["print_introduction", "print_result", "progress_reporter", "result_json"]
@@ -44,15 +45,13 @@ def print_introduction(plan: Plan, console: Console) -> None:
 
 def progress_reporter(live: Live, plan: Plan) -> Callable[[ProofProgress], None]:
     """Return a callback that shows progress as a live table on a terminal, and as periodic lines elsewhere."""
-    printed_at = -LINE_INTERVAL
+    throttle = LogThrottle(LINE_INTERVAL)
 
     def update_table(progress: ProofProgress) -> None:
         live.update(_progress_table(progress, plan))
 
     def print_line(progress: ProofProgress) -> None:
-        nonlocal printed_at
-        if progress.seconds - printed_at >= LINE_INTERVAL:
-            printed_at = progress.seconds
+        if throttle.admit():
             live.console.print(
                 f"{progress.seconds:5.0f} s  committed {progress.committed}  confirmed {progress.confirmed}"
                 f"  effects {progress.effects}  kills {progress.kills}{_broker_kills(progress.broker_kills)}"
