@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
+import traceback
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import contextmanager
@@ -126,9 +127,7 @@ class Watch:
                 self._user_frames.add(frame)
             if caller is not None and frame.f_code.co_name not in EXITS:
                 self._on_call(caller, AWAIT if is_await else CALL, always=is_await or is_fake)
-        elif self._is_user_code(frame) and not self._user_frames.intersection(
-            _walk_stack(frame)
-        ):  # callbacks are not steps
+        elif self._is_user_code(frame) and not self._is_callback(frame):
             self._seen.add(frame)
             self._user_frames.add(frame)
 
@@ -169,15 +168,13 @@ class Watch:
         is_same_folder = folder == os.path.dirname(getattr(self._module, "__file__", None) or "") != ""
         return is_same_folder or module.partition(".")[0] == handler_module.partition(".")[0]
 
+    def _is_callback(self, frame: FrameType) -> bool:
+        """Return whether a library that the user's code has called is calling back. That is not a step."""
+        return any(caller in self._user_frames for caller, _ in traceback.walk_stack(frame))
+
     def _is_method_of_fake(self, frame: FrameType) -> bool:
         code = frame.f_code
         return code.co_argcount > 0 and id(frame.f_locals.get(code.co_varnames[0])) in self._fakes
-
-
-def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def before_statement(*_: object) -> None:
