@@ -66,16 +66,12 @@ class Stage:
     ) -> None:
         self.app = app
         self.patience = timedelta(seconds=60 if backend.capabilities.networked else 30)
-        self._infrastructure = surroundings
-        self._backend = backend
         self._clock = clock
         self._ledger = ledger
-        self._worker = worker
-        self._outbox = outbox
         # The list grows when an application is added
         self._services = services or [Service(surroundings, backend, worker, outbox, Published(app, ledger))]
         self._add = add
-        self._published = next(service.published for service in self._services if service.worker is worker)
+        self._service = next(service for service in self._services if service.worker is worker)
 
     # --- setup -----------------------------------------------------------------------------------------------------
 
@@ -110,17 +106,17 @@ class Stage:
         """
         names = [provided.__name__ for provided in self.app.provided]
         need(kind in self.app.provided, "replace: kind", f"a type that the application provides, {names}", kind)
-        self._infrastructure.replaced[kind] = value
-        self._worker.is_outdated = True
+        self._service.environment.replaced[kind] = value
+        self._service.worker.is_outdated = True
 
     @property
     def deliver_twice(self) -> bool:
         """Whether each message is delivered again after its handler has succeeded. A test may set it."""
-        return self._infrastructure.delivers_twice
+        return self._service.environment.delivers_twice
 
     @deliver_twice.setter
     def deliver_twice(self, twice: bool) -> None:
-        self._infrastructure.delivers_twice = twice
+        self._service.environment.delivers_twice = twice
 
     # --- actions ---------------------------------------------------------------------------------------------------
 
@@ -278,7 +274,7 @@ class Stage:
         groups = self._ledger.groups
         copies = [replace(message, only_group=group) for message in messages for group in groups[message.topic]]
 
-        async with self._backend.publisher() as publisher:
+        async with self._service.backend.publisher() as publisher:
             for copy in copies:
                 (outcome,) = await publisher.send([copy], deadline=time.monotonic() + self.patience.total_seconds())
                 if not isinstance(outcome, Confirmation):
@@ -299,7 +295,7 @@ class Stage:
     def published(self, topic: Topic[M]) -> list[M]:
         """Return the models of all messages that the broker has accepted for a topic, including the test's own."""
         check_topic(self.app, topic)
-        return self._published.models(topic)
+        return self._service.published.models(topic)
 
     @property
     def retried(self) -> Sequence[Retry]:
@@ -309,12 +305,12 @@ class Stage:
     @property
     def dead_letters(self) -> Sequence[DeadLetterRecord]:
         """This application's dead-lettered messages, oldest first."""
-        return list(self._backend.letters.records)
+        return list(self._service.backend.letters.records)
 
     @property
     def outbox(self) -> Sequence[Message]:
         """The committed messages that have not been sent yet, followed by the delayed ones, tenant by tenant."""
-        return [] if self._outbox is None else self._outbox.messages()
+        return [] if self._service.outbox is None else self._service.outbox.messages()
 
 
 def check_topic(app: Reliamq, topic: Topic[Any]) -> None:
