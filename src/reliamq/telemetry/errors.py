@@ -16,7 +16,7 @@ from reliamq.telemetry.user_frames import user_frames
 
 __all__ = [
     "describe",
-    "earlier_exception",
+    "earlier_exceptions",
     "format_traceback",
     "format_user_traceback",
     "is_sensitive",
@@ -90,20 +90,29 @@ def _format_chain(
     formatting.seen.add(id(error))
     sections = ["".join(_format_exception(error, frames, formatting, depth=depth))]
 
-    while (earlier := earlier_exception(error)) is not None and id(earlier) not in formatting.seen:
-        formatting.seen.add(id(earlier))
-        sections.append(CAUSE if earlier is error.__cause__ else CONTEXT)
+    for earlier, is_cause in earlier_exceptions(error, formatting.seen):
+        sections.append(CAUSE if is_cause else CONTEXT)
         sections.append("".join(_format_exception(earlier, earlier.__traceback__, formatting, depth=depth)))
-        error = earlier
 
     return reversed(sections)
 
 
-def earlier_exception(error: BaseException) -> BaseException | None:
-    """Return the cause or the context that a traceback shows before this exception."""
-    if error.__cause__ is not None or error.__suppress_context__:
-        return error.__cause__
-    return error.__context__
+def earlier_exceptions(error: BaseException, seen: set[int]) -> Iterator[tuple[BaseException, bool]]:
+    """Yield the exceptions that a traceback shows before this one, newest first, each with whether it is a cause.
+
+    Args:
+        error: The exception.
+        seen: The ids of the exceptions at which the chain ends. Those of the yielded ones are added.
+    """
+    while True:
+        is_cause = error.__cause__ is not None
+        earlier = error.__cause__ if is_cause or error.__suppress_context__ else error.__context__
+        if earlier is None or id(earlier) in seen:
+            return
+
+        seen.add(id(earlier))
+        yield earlier, is_cause
+        error = earlier
 
 
 def _format_exception(

@@ -9,9 +9,10 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import islice
 from types import FrameType, FunctionType, TracebackType
 
-from reliamq.telemetry.errors import MAX_GROUP_DEPTH, earlier_exception, text_of
+from reliamq.telemetry.errors import MAX_GROUP_DEPTH, earlier_exceptions, text_of
 
 __all__ = ["strip_error"]
 
@@ -33,20 +34,13 @@ def strip_error(error: BaseException, frames: TracebackType | None, *, keep_text
 def _copy_chain(error: BaseException, frames: TracebackType | None, *, keep_text: bool, depth: int) -> Exception:
     first = _copy_one(error, frames, keep_text=keep_text, depth=depth)
     copy = first
-    seen = {id(error)}
-
-    while (earlier := earlier_exception(error)) is not None and id(earlier) not in seen:
-        if len(seen) >= MAX_CHAIN_LENGTH:
-            break
-        seen.add(id(earlier))
-
+    for earlier, is_cause in islice(earlier_exceptions(error, {id(error)}), MAX_CHAIN_LENGTH - 1):
         earlier_copy = _copy_one(earlier, earlier.__traceback__, keep_text=keep_text, depth=depth)
-        if earlier is error.__cause__:
+        if is_cause:
             copy.__cause__ = earlier_copy
         else:
             copy.__context__ = earlier_copy
 
-        error = earlier
         copy = earlier_copy
 
     return first
