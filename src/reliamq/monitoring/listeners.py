@@ -10,7 +10,6 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from typing import TypeVar
 
@@ -20,7 +19,6 @@ from reliamq.spi import (
     Confirmation,
     DeadLetterRecord,
     DeadLetters,
-    Delivery,
     Message,
     Outcome,
     Publisher,
@@ -153,6 +151,10 @@ class _ObservedSubscription:
     def __init__(self, subscription: Subscription, callbacks: Sequence[Callable[[Sequence[Settlement]], None]]) -> None:
         self._subscription = subscription
         self._callbacks = callbacks
+        self.receive = subscription.receive
+        self.may_start = subscription.may_start
+        self.begin = subscription.begin
+        self.extend = subscription.extend
 
     @property
     def lease_seconds(self) -> float:
@@ -174,18 +176,6 @@ class _ObservedSubscription:
     def _allows_long_waits(self) -> bool:
         return allows_long_waits(self._subscription)
 
-    async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        return await self._subscription.receive(limit, max_bytes=max_bytes, wait=wait)
-
-    def may_start(self, delivery: Delivery) -> bool:
-        return self._subscription.may_start(delivery)
-
-    async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        return await self._subscription.begin(deliveries)
-
-    async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        return await self._subscription.extend(deliveries)
-
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         late = await self._subscription.settle(settlements)
 
@@ -202,6 +192,8 @@ class _ObservedDeadLetters:
     ) -> None:
         self._dead_letters = dead_letters
         self._callbacks = callbacks
+        self.find = dead_letters.find
+        self.remove = dead_letters.remove
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         outcomes = await self._dead_letters.add(records, deadline=deadline)
@@ -211,11 +203,3 @@ class _ObservedDeadLetters:
         if stored:
             _notify(self._callbacks, stored)
         return outcomes
-
-    async def find(
-        self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
-    ) -> Sequence[DeadLetterRecord]:
-        return await self._dead_letters.find(topic=topic, group=group, message_id=message_id, limit=limit)
-
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        return await self._dead_letters.remove(records)
