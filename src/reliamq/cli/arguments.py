@@ -12,6 +12,7 @@ from reliamq.cli.target import APP_METAVAR, TARGET_HELP, ApplicationCommand
 __all__ = [
     "AllowRepeats",
     "App",
+    "Group",
     "HealthFile",
     "HealthPort",
     "Ids",
@@ -26,6 +27,7 @@ __all__ = [
     "Reveal",
     "Target",
     "TenantName",
+    "TopicName",
     "UiPort",
     "Yes",
     "command_group",
@@ -91,6 +93,8 @@ Ids = Annotated[
     ),
 ]
 MessageId = Annotated[str, typer.Argument(metavar="MESSAGE_ID", help="Id of the message.")]
+Group = Annotated[str, typer.Argument(metavar="GROUP", help="Name of the consumer group.")]
+TopicName = Annotated[str | None, typer.Option("--topic", help="Only this topic.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Limit = Annotated[int, typer.Option(min=1, help="Maximum number of results.")]
 TenantName = Annotated[str | None, typer.Option("--tenant", help="The tenant, if the application has tenants.")]

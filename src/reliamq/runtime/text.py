@@ -7,7 +7,16 @@ from collections.abc import Iterable
 
 from reliamq.spi._durations import describe_duration
 
-__all__ = ["TIME_UNITS", "abbreviate", "decode_file", "describe_duration", "format_count", "format_duration", "visible"]
+__all__ = [
+    "TIME_UNITS",
+    "abbreviate",
+    "decode_file",
+    "describe_duration",
+    "format_count",
+    "format_duration",
+    "key_text",
+    "visible",
+]
 
 TIME_UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
 MAX_NAMES = 3
@@ -24,6 +33,11 @@ def visible(text: str, keep: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)
+
+
+def key_text(key: bytes | None) -> str | None:
+    """Return a message's key for display. Bytes that are not UTF-8 are escaped."""
+    return None if key is None else key.decode(errors="backslashreplace")
 
 
 def format_count(number: int, noun: str) -> str:

@@ -16,9 +16,9 @@ from reliamq.app import Reliamq
 from reliamq.database import has_table
 from reliamq.history.lookup.records import time_of
 from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.text import key_text
 from reliamq.ui.params import Params
 from reliamq.ui.tenants import read_outboxes, select_tenants
-from reliamq.ui.text import key_text
 
 __all__ = ["DelayedList", "DelayedParams", "list_delayed"]
 

@@ -11,10 +11,11 @@ from pydantic import Field
 
 from reliamq.app import Reliamq
 from reliamq.parts.identity import qualified_id
+from reliamq.runtime.text import key_text
 from reliamq.spi import Message
 from reliamq.ui.failed_messages import FailedMessage, Place
 from reliamq.ui.params import Params
-from reliamq.ui.text import key_text, short_hash
+from reliamq.ui.text import short_hash
 
 __all__ = ["Failure", "Filter", "contains_text", "failure_ref", "non_sensitive_topics"]
 

@@ -18,6 +18,7 @@ from reliamq.history.results import MessageHistory
 from reliamq.operations.bodies import MAX_SHOWN_BYTES, has_codec, show_body
 from reliamq.operations.failures import DeadLetterQueue
 from reliamq.outbox.finding import FoundRow, find_rows
+from reliamq.runtime.text import key_text
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.topics import Topic
@@ -28,7 +29,7 @@ from reliamq.ui.filters import failure_ref, non_sensitive_topics
 from reliamq.ui.params import Params
 from reliamq.ui.search import all_messages
 from reliamq.ui.tenants import read_databases, select_tenants
-from reliamq.ui.text import as_json, key_text
+from reliamq.ui.text import as_json
 
 __all__ = ["MessageParams", "Whereabouts", "locate_message"]
 

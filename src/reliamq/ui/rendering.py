@@ -8,7 +8,7 @@ from functools import cache
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from reliamq.runtime.text import abbreviate, format_count, format_duration, visible
+from reliamq.runtime.text import abbreviate, format_count, format_duration, key_text, visible
 from reliamq.ui.bodies import hex_dump, json_tree
 from reliamq.ui.charts import build_chart
 from reliamq.ui.formats import (
@@ -19,7 +19,7 @@ from reliamq.ui.formats import (
     time_ago,
 )
 from reliamq.ui.system.diagram import build_diagram
-from reliamq.ui.text import key_text, page_link
+from reliamq.ui.text import page_link
 from reliamq.ui.timeline import TONES, timeline_of
 
 __all__ = ["Problem", "render_html"]

@@ -9,7 +9,9 @@ from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
 
-__all__ = ["as_json", "key_text", "page_link", "short_hash"]
+from reliamq.runtime.text import key_text
+
+__all__ = ["as_json", "page_link", "short_hash"]
 
 _HTML_ESCAPES = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
 
@@ -29,10 +31,6 @@ def _to_serializable(value: Any) -> object:
     if is_dataclass(value) and not isinstance(value, type):
         return asdict(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
-
-
-def key_text(key: bytes | None) -> str | None:
-    return None if key is None else key.decode(errors="backslashreplace")
 
 
 def page_link(path: str, *base_params: dict[str, object], **overrides: object) -> str:

@@ -12,7 +12,7 @@ from reliamq.asyncapi import breaking_changes, document_of
 from reliamq.asyncapi.changes import uncompared_keys
 from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Target
-from reliamq.cli.output.terminal import escape_controls, fail, print_notice
+from reliamq.cli.output.terminal import fail, print_notice, print_text
 
 __all__ = ["asyncapi"]
 
@@ -35,7 +35,7 @@ def asyncapi(
     if diff is None:
         typer.echo(json.dumps(document, indent=2))
     elif changes := _changes_since(diff, document):
-        typer.echo(escape_controls("\n".join(changes)))
+        print_text("\n".join(changes))
         raise typer.Exit(1)
     else:
         print_notice(f"no breaking changes since {diff}")

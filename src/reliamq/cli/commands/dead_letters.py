@@ -14,7 +14,7 @@ import typer
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.arguments import AllowRepeats, App, Ids, Json, Limit, MessageId, Reveal, Yes, command_group
+from reliamq.cli.arguments import AllowRepeats, App, Ids, Json, Limit, MessageId, Reveal, TopicName, Yes, command_group
 from reliamq.cli.output.progress import progress_printer
 from reliamq.cli.output.terminal import (
     confirm,
@@ -34,7 +34,6 @@ __all__ = ["commands"]
 
 commands = command_group("Inspect, replay and drop the messages in the dead-letter queue.")
 
-TopicName = Annotated[str | None, typer.Option("--topic", help="Only this topic.")]
 GroupName = Annotated[str | None, typer.Option("--group", help="Only this consumer group.")]
 TargetGroup = Annotated[
     str | None,

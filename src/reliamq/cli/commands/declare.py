@@ -10,7 +10,7 @@ import typer
 
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
-from reliamq.cli.output.terminal import escape_controls, fail, print_notice
+from reliamq.cli.output.terminal import fail, print_notice, print_text
 from reliamq.cli.runner import run_async
 from reliamq.runtime.progress import reporting_progress
 
@@ -50,7 +50,7 @@ def declare(
         lines = [f"{'would create' if dry_run else 'created'} {resource}" for resource in result.resources]
         lines = lines or ["nothing to create" if dry_run else "nothing was created"]
         lines += [f"{finding.severity}: {finding}" for finding in result.findings]
-        typer.echo(escape_controls("\n".join(lines)))
+        print_text("\n".join(lines))
 
     if not result.is_durable:
         fail("the broker is less durable than required, so the application would not start", EXIT_NOT_DURABLE)

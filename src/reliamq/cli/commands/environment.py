@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated
 
 import typer
@@ -10,7 +9,7 @@ import typer
 from reliamq.app import Internals, databases_of
 from reliamq.cli.application import load_app, load_shared_app
 from reliamq.cli.arguments import Target, Yes, command_group
-from reliamq.cli.output.terminal import EXIT_ERROR, confirm, escape_controls, print_notice
+from reliamq.cli.output.terminal import EXIT_ERROR, confirm, print_notice, print_text
 from reliamq.cli.runner import run_async
 from reliamq.deployment.environment.servers import read_marks
 from reliamq.operations.environments import copies
@@ -38,7 +37,7 @@ def show(target: Target) -> None:
     typer.echo(f"this process: {app.settings.environment or 'no environment'}")
     for label, name in marks.items():
         state = f"unknown ({summarize_error(name)})" if isinstance(name, BaseException) else name or "not marked"
-        _print([f"{label}: {state}"])
+        print_text(f"{label}: {state}")
 
     if any(isinstance(name, BaseException) for name in marks.values()):
         raise typer.Exit(EXIT_ERROR)
@@ -61,7 +60,7 @@ def mark(
     environment = app.settings.environment
 
     if unmarked := run_async(lambda: mark_servers(app, force=force, dry_run=True)):
-        _print(unmarked)
+        print_text("\n".join(unmarked))
         question = f"Make these servers refuse every process without environment '{environment}'?"
         confirm(question, yes, interactive_only=True)
 
@@ -76,7 +75,7 @@ def unmark(target: Target, yes: Yes = False) -> None:
     environment = app.settings.environment
 
     if marked := run_async(lambda: unmark_servers(app, dry_run=True)):
-        _print(marked)
+        print_text("\n".join(marked))
         confirm(f"Let the processes of any environment use these servers of '{environment}'?", yes)
         run_async(lambda: unmark_servers(app))
 
@@ -110,8 +109,4 @@ def reset_copy(
     """
     app = load_app(target)
     labels = run_async(lambda: copies.reset_copy(app, confirmed, is_snapshot=snapshot, notify=print_notice))
-    _print(f"{label} is reset, and marked as '{app.settings.environment}'" for label in labels)
-
-
-def _print(lines: Iterable[str]) -> None:
-    typer.echo(escape_controls("\n".join(lines)))
+    print_text("\n".join(f"{label} is reset, and marked as '{app.settings.environment}'" for label in labels))

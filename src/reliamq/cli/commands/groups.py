@@ -15,9 +15,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from reliamq.cli.application import check_topic, load_app_to_change, load_shared_app
-from reliamq.cli.arguments import AllowRepeats, App, Json, Yes, command_group
+from reliamq.cli.arguments import AllowRepeats, App, Group, Json, TopicName, Yes, command_group
 from reliamq.cli.output.progress import progress_printer
-from reliamq.cli.output.terminal import EXIT_ERROR, confirm, escape_controls, fail, print_notice, print_records
+from reliamq.cli.output.terminal import (
+    EXIT_ERROR,
+    confirm,
+    escape_controls,
+    fail,
+    print_notice,
+    print_records,
+    print_text,
+)
 from reliamq.cli.output.times import TIME_FORMATS, format_precise_time, parse_since, parse_time
 from reliamq.cli.runner import run_async
 
@@ -33,8 +41,6 @@ commands = command_group("List, remove, rename and backfill consumer groups.")
 
 EXIT_UNFINISHED = 1
 
-Group = Annotated[str, typer.Argument(metavar="GROUP", help="Name of the consumer group.")]
-TopicName = Annotated[str | None, typer.Option("--topic", help="Only this topic.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
 
 
@@ -86,12 +92,12 @@ def remove(
     removal = run_async(plan)
     _print_removal(removal, keep_dead_letters)
     if dry_run:
-        _echo(f"group '{group}' would be removed")
+        print_text(f"group '{group}' would be removed")
         return
 
     confirm(escape_controls(f"Remove group '{group}', and discard these messages?"), yes)
     run_async(lambda: removal.run(keep_dead_letters=keep_dead_letters))
-    _echo(f"group '{group}' is removed")
+    print_text(f"group '{group}' is removed")
 
 
 def _print_removal(removal: Removal, keep_dead_letters: bool) -> None:
@@ -99,11 +105,11 @@ def _print_removal(removal: Removal, keep_dead_letters: bool) -> None:
         status = remains.status
         dead_letters = f"{len(remains.dead_letters)} dead letters" + (", which stay" if keep_dead_letters else "")
         if status is None:
-            _echo(f"topic '{remains.topic}': the broker does not have the group; {dead_letters}")
+            print_text(f"topic '{remains.topic}': the broker does not have the group; {dead_letters}")
         else:
             about = "about " if "unfinished" in status.estimates else ""
             pending = f"{about}{status.unfinished} pending messages, of which {status.retrying} wait for a retry"
-            _echo(f"topic '{remains.topic}': {pending}; {dead_letters}")
+            print_text(f"topic '{remains.topic}': {pending}; {dead_letters}")
 
     for note in removal.notes:
         print_notice(note)
@@ -127,25 +133,25 @@ def restore(app: App, group: Group, dry_run: DryRun = False, yes: Yes = False) -
 
     restoration = run_async(plan)
     if not restoration.positions:
-        _echo(f"group '{group}' is not removed, so there is nothing to restore")
+        print_text(f"group '{group}' is not removed, so there is nothing to restore")
         return
 
     _print_restoration(restoration, group)
     if dry_run:
-        _echo(f"group '{group}' would be restored")
+        print_text(f"group '{group}' would be restored")
         return
 
     confirm(escape_controls(f"Restore group '{group}'?"), yes)
     with _interrupting_on_sigterm():
         run_async(restoration.run)
-    _echo(f"group '{group}' is restored; its workers start within a few seconds")
+    print_text(f"group '{group}' is restored; its workers start within a few seconds")
     raise typer.Exit(EXIT_UNFINISHED if any(position.has_gap for position in restoration.positions) else 0)
 
 
 def _print_restoration(restoration: Restoration, group: str) -> None:
     for position in restoration.positions:
         since = format_precise_time(position.since)
-        _echo(f"topic '{position.topic}': the group gets the messages since {since} that it has not finished")
+        print_text(f"topic '{position.topic}': the group gets the messages since {since} that it has not finished")
         if position.has_gap:
             print_notice(
                 f"topic '{position.topic}': the broker may lack some of them. Afterwards, in each service that "
@@ -195,7 +201,7 @@ def rename(
             if dry_run:
                 if consumers := await renaming.describe_consumers(old):
                     print_notice(f"{consumers}, so this run would only prepare the new group")
-                _echo(f"group '{old}' would be renamed to '{new}'")
+                print_text(f"group '{old}' would be renamed to '{new}'")
                 return None
             if renaming.risks and not allow_repeats:
                 return "nothing was changed; pass --allow-repeats to accept that"
@@ -209,7 +215,7 @@ def rename(
 
             for note in renaming.notes:
                 print_notice(note)
-            _echo(f"group '{old}' is renamed to '{new}'; start its workers")
+            print_text(f"group '{old}' is renamed to '{new}'; start its workers")
             return None
 
     with _interrupting_on_sigterm():
@@ -221,7 +227,7 @@ def _print_rename(renaming: Rename) -> None:
     for handover in renaming.handovers:
         status = handover.old_status
         pending = "the old group is deleted" if status is None else f"{status.unfinished} pending messages"
-        _echo(f"topic '{handover.topic}': {pending}; {renaming.dead_letters[handover.topic]} dead letters")
+        print_text(f"topic '{handover.topic}': {pending}; {renaming.dead_letters[handover.topic]} dead letters")
 
     for risk in dict.fromkeys(renaming.risks):
         print_notice(f"an effect may repeat: {risk}")
@@ -268,7 +274,7 @@ def backfill(
 
             count = sum(len(plan.to_send) for plan in filling.plans)
             if dry_run:
-                _echo(f"{count} messages would be sent")
+                print_text(f"{count} messages would be sent")
                 return 0
             if count and not _is_confirmed(f"Send {count} messages to group '{group}'?", yes):
                 return EXIT_UNFINISHED
@@ -276,7 +282,7 @@ def backfill(
             try:
                 await filling.send()
             finally:
-                _echo(f"{filling.sent} messages sent")
+                print_text(f"{filling.sent} messages sent")
 
             if allow_repeats or not any(plan.doubtful for plan in filling.plans):
                 return 0
@@ -289,8 +295,8 @@ def backfill(
 def _print_backfill(filling: Backfill, allow_repeats: bool) -> None:
     for plan in filling.plans:
         for line in filling.past[plan.topic].describe_coverage():
-            _echo(line)
-        _echo(f"topic '{plan.topic}': {plan.describe()}")
+            print_text(line)
+        print_text(f"topic '{plan.topic}': {plan.describe()}")
 
         if plan.doubtful and not allow_repeats:
             print_notice(
@@ -315,10 +321,6 @@ def _is_confirmed(question: str, yes: bool) -> bool:
     except typer.Abort:
         return False
     return True
-
-
-def _echo(text: str) -> None:
-    typer.echo(escape_controls(text))
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from reliamq.cli.output.terminal import print_notice
 from reliamq.cli.output.times import format_precise_time
 from reliamq.cli.runner import run_async
 from reliamq.history.results import FailedAttempt, GroupOutcome, MessageHistory, MessageState
-from reliamq.runtime.text import visible
+from reliamq.runtime.text import key_text, visible
 
 __all__ = ["history"]
 
@@ -61,8 +61,8 @@ def history(
         raise typer.Exit(EXIT_NOT_FOUND)
 
 
-def _to_json(value: datetime | bytes) -> str:
-    return _key_text(value) if isinstance(value, bytes) else value.isoformat(timespec="milliseconds")
+def _to_json(value: datetime | bytes) -> str | None:
+    return key_text(value) if isinstance(value, bytes) else value.isoformat(timespec="milliseconds")
 
 
 def _tree(message: MessageHistory, *, is_root: bool = False) -> Iterator[str]:
@@ -88,7 +88,7 @@ def _title(message: MessageHistory) -> str:
     if message.tenant is not None:
         parts.append(f"tenant {message.tenant}")
     if message.key is not None:
-        parts.append(f"key {_key_text(message.key)}")
+        parts.append(f"key {key_text(message.key)}")
     return ", ".join([*parts, f"id {message.id}"])
 
 
@@ -130,7 +130,3 @@ def _failure_lines(name: str, failures: Sequence[FailedAttempt]) -> Iterator[str
 
     for failure in failures[-MAX_FAILURES:]:
         yield f"{format_precise_time(failure.at)}  {name}: attempt {failure.number} failed: {failure.error}"
-
-
-def _key_text(key: bytes) -> str:
-    return key.decode(errors="backslashreplace")

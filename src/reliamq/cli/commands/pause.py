@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import getpass
 import os
-from typing import Annotated
 
 import typer
 
 from reliamq.cli.application import load_app
-from reliamq.cli.arguments import Target
+from reliamq.cli.arguments import Group, Target
 from reliamq.cli.runner import run_async
 
 __all__ = ["pause", "resume"]
-
-Group = Annotated[str, typer.Argument(metavar="GROUP", help="Name of the consumer group.")]
 
 
 def pause(target: Target, group: Group) -> None:

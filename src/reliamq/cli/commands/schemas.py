@@ -13,7 +13,7 @@ import typer
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import Json, Target, command_group
-from reliamq.cli.output.terminal import escape_controls, fail, print_notice
+from reliamq.cli.output.terminal import fail, print_notice, print_text
 from reliamq.cli.runner import run_async
 from reliamq.serializers import schema_to_register, subjects_of
 from reliamq.serializers.schema_registry import Registry, Schema, SchemaRejected, UncheckableSchema, open_registry
@@ -141,7 +141,7 @@ def _report(results: Sequence[Result], as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps([asdict(result) for result in results]))
     else:
-        typer.echo(escape_controls("\n".join(map(_format, results))))
+        print_text("\n".join(map(_format, results)))
 
     if _has_incompatible(results):
         raise typer.Exit(1)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 
-from reliamq.runtime.text import visible
+from reliamq.runtime.text import key_text, visible
 from reliamq.spi import Message
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ __all__ = [
     "print_message",
     "print_notice",
     "print_records",
+    "print_text",
     "require_ids_or_all",
 ]
 
@@ -35,6 +36,11 @@ EXIT_ERROR = 2
 """The exit code for invalid arguments, input or configuration, and for an unreachable server."""
 TRACEBACK_VARIABLE = "RELIAMQ_TRACEBACK"
 """The environment variable that enables full tracebacks."""
+
+
+def print_text(text: str) -> None:
+    """Print a result on stdout, with its control characters escaped."""
+    typer.echo(escape_controls(text))
 
 
 def print_notice(text: str) -> None:
@@ -157,7 +163,7 @@ def _fields_with(message: Message, body: ShownBody | None) -> dict[str, object]:
         "type": message.type,
         "source": message.source,
         "time": message.time.isoformat(),
-        "key": None if message.key is None else message.key.decode(errors="backslashreplace"),
+        "key": key_text(message.key),
         "sequence": message.sequence,
         "trace_id": trace_id_of(message),
         "correlation_id": message.correlation_id,
