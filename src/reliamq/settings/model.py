@@ -33,7 +33,7 @@ from pydantic_settings import (
 from reliamq.runtime.environment import NAME_FORM, is_environment_name
 from reliamq.runtime.masking import masked
 from reliamq.settings.app_path import is_app_path
-from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
+from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, LeasesUrl, check_broker_names
 from reliamq.settings.derived import DEFAULT_WINDOW, derive_sections
 from reliamq.settings.durations import DAY, TEN_YEARS, Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
@@ -374,12 +374,12 @@ class Settings(BaseSettings):
     app: str | None = None
     profile: Literal["default", "production"] = "default"
     environment: str | None = None
-    broker: str | None = Field(default=None, repr=False)
-    previous_broker: str | None = Field(default=None, repr=False)
+    broker: BrokerUrl | None = Field(default=None, repr=False)
+    previous_broker: BrokerUrl | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
     database_pool_size: int = Field(default=15, ge=1, le=MAX_COUNT)
-    leases: str | None = Field(default=None, repr=False)
+    leases: LeasesUrl | None = Field(default=None, repr=False)
     durability: Durability | None = None
     accepted_findings: TextList = ()
     start_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
@@ -452,14 +452,6 @@ class Settings(BaseSettings):
     def _strip_whitespace(cls, value: object) -> object:
         # A secret that is mounted as a file ends with a line break
         return value.strip() if isinstance(value, str) else value
-
-    @field_validator("broker", "previous_broker", "leases")
-    @classmethod
-    def _check_url(cls, value: str | None, field: ValidationInfo) -> str | None:
-        if value is not None and "://" not in value:
-            example = "redis://host" if field.field_name == "leases" else "embedded:///app.db or kafka://host:9092"
-            raise ValueError(f"is not a URL; write something like {example}")
-        return value
 
     @field_validator("database")
     @classmethod
