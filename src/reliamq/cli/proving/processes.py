@@ -225,7 +225,7 @@ def _execute(command: tuple[str, Child], processes: dict[int, BaseProcess], plan
         for url in filter(None, (plan.broker, plan.migrate_to)):
             preload(url, plan.database, plan.connection)
         ledger = Ledger(plan.ledger, child.ledger)
-        arguments = (child.role, child.index, plan, child.release, ledger, _log_path(plan, child))
+        arguments = (child.role, child.index, plan, child.release, ledger, _log_path(plan, child), os.getpid())
         processes[child.number] = get_context("fork").Process(target=run_role, args=arguments, daemon=True)
         processes[child.number].start()
     elif process := processes.get(child.number):  # otherwise it has just exited

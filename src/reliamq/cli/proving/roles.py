@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import gc
 import logging
-import multiprocessing
 import os
 import signal
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, nullcontext
@@ -23,6 +21,7 @@ from sqlalchemy.orm import Session, configure_mappers
 from reliamq import outbox
 from reliamq.app import Reliamq
 from reliamq.backends import open_backend
+from reliamq.cli.processes.watchdog import ParentWatchdog
 from reliamq.cli.proving.ledger import Ledger
 from reliamq.cli.proving.native import native_handler, place_natively
 from reliamq.cli.proving.plan import ConnectionClass, Plan, Release, Rule
@@ -69,7 +68,7 @@ def preload(broker: str, database: str, connection: ConnectionClass | None = Non
     gc.freeze()  # otherwise the first garbage collection in each child would copy all of this memory
 
 
-def run_role(role: str, index: int, plan: Plan, release: Release, ledger: Ledger, log: Path) -> None:
+def run_role(role: str, index: int, plan: Plan, release: Release, ledger: Ledger, log: Path, parent: int) -> None:
     """Run a child process until it is stopped or killed. An application also exits when it has placed its orders.
 
     Args:
@@ -79,8 +78,9 @@ def run_role(role: str, index: int, plan: Plan, release: Release, ledger: Ledger
         release: Selects the process's broker settings.
         ledger: The process's ledger file.
         log: The file to which standard output and standard error are redirected.
+        parent: The id of the fork server, with which the process dies.
     """
-    threading.Thread(target=_die_with_parent, name="parent watchdog", daemon=True).start()
+    ParentWatchdog(parent, kill_after=0).start()
 
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
@@ -88,12 +88,6 @@ def run_role(role: str, index: int, plan: Plan, release: Release, ledger: Ledger
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
 
     anyio.run(_main, role, index, plan, release, ledger)
-
-
-def _die_with_parent() -> None:
-    if parent := multiprocessing.parent_process():
-        parent.join()
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 async def _main(role: str, index: int, plan: Plan, release: Release, ledger: Ledger) -> None:
