@@ -13,7 +13,7 @@ import anyio
 from reliamq.backends import open_backend
 from reliamq.cli.proving.plan import Plan, Release
 from reliamq.cli.proving.processes import Child, ProcessPool
-from reliamq.cli.proving.scenario import make_app
+from reliamq.cli.proving.scenario import make_app, require_shared
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.registry.snapshot import read_snapshot
 from reliamq.runtime.errors import summarize_error
@@ -61,11 +61,7 @@ async def check_move(plan: Plan) -> None:
     same_broker = ConfigurationError(f"--migrate-to: {masked(url)} is the broker on which the run starts; use another")
     if url == plan.broker:
         raise same_broker
-    if not open_backend(url).capabilities.shared_between_processes:
-        raise ConfigurationError(
-            f"--migrate-to: {masked(url)} is in the memory of one process, but the prover runs several; "
-            "use embedded:///file.db or a networked broker"
-        )
+    require_shared(open_backend(url), f"--migrate-to: {masked(url)}")
 
     app, _ = make_app(plan, release=Release.MOVING)
     backend = cast("MigratingBackend", app.backend)

@@ -23,7 +23,16 @@ from reliamq.cli.proving.checker import Entry, Facts, Verdict, check
 from reliamq.cli.proving.move import Move, Mover, check_move
 from reliamq.cli.proving.plan import ConnectionClass, Plan, Release
 from reliamq.cli.proving.processes import Child, ProcessPool
-from reliamq.cli.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
+from reliamq.cli.proving.scenario import (
+    GROUP,
+    accounts,
+    effects,
+    make_app,
+    orders,
+    remove_unsent,
+    require_shared,
+    reset_tables,
+)
 from reliamq.cli.proving.traffic import Traffic
 from reliamq.database import READING, open_engine, open_sync_engine
 from reliamq.database.native import NativePool
@@ -114,11 +123,7 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
         OSError: A file or a server cannot be accessed.
     """
     app, _ = make_app(plan)
-    if not app.backend.capabilities.shared_between_processes:
-        raise ConfigurationError(
-            f"{masked(plan.broker)} is in the memory of one process, but the prover runs several; "
-            "use embedded:///file.db or a networked broker"
-        )
+    require_shared(app.backend, masked(plan.broker))
     backends = [app.backend] if plan.migrate_to is None else [app.backend, open_backend(plan.migrate_to)]
     if brokers.kills_brokers and not any(backend.capabilities.networked for backend in backends):
         raise ConfigurationError(f"--kill-broker: {masked(plan.broker)} is a file, not a server; pass --broker")

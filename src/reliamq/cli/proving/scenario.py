@@ -243,3 +243,12 @@ def make_app(
 def order_topic(name: str) -> Topic[Order]:
     """Return a topic for orders that is not bound to an application yet."""
     return Topic(name, Order, key=lambda order: order.account, groups=[GROUP])
+
+
+def require_shared(backend: Backend, subject: str) -> None:
+    """Raise ConfigurationError, which begins with `subject`, unless the processes of a run can share the broker."""
+    if not backend.capabilities.shared_between_processes:
+        raise ConfigurationError(
+            f"{subject} is in the memory of one process, but the prover runs several; "
+            "use embedded:///file.db or a networked broker"
+        )
