@@ -52,7 +52,7 @@ from reliamq.ui.scans import ScanCache
 from reliamq.ui.schedules import ScheduleList, ScheduleParams, list_schedules
 from reliamq.ui.search import History, SearchParams, search_history
 from reliamq.ui.situation import SituationReader, SystemParams
-from reliamq.ui.system.assembly import focus_on
+from reliamq.ui.system.assembly import assemble, focus_on
 from reliamq.ui.system.results import SystemView
 from reliamq.ui.tenants import select_tenants
 from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
@@ -109,7 +109,7 @@ class Endpoints:
 
     async def system(self, params: SystemParams, user: User) -> SystemView:
         """Show the problems, the processes, the topics and the groups of all services."""
-        view = await self._situation.system()
+        view = assemble(await self._situation.services())
         return focus_on(view, params.service) if params.service else view
 
     async def topics(self, params: Params, user: User) -> TopicList:

@@ -16,7 +16,6 @@ from reliamq.ui.service_summary import summarize_service
 from reliamq.ui.system.assembly import assemble
 from reliamq.ui.system.inventory import KnownService, list_services
 from reliamq.ui.system.peers import PeerReader, request_summary, summary_answer
-from reliamq.ui.system.results import SystemView
 
 __all__ = ["SituationReader", "SystemParams"]
 
@@ -37,18 +36,15 @@ class SituationReader:
         self._poller = poller
         self._peers = PeerReader(settings.services, service_name(settings), background)
 
-    async def services(self, wait_seconds: float | None = None) -> list[KnownService]:
+    async def services(self, wait_seconds: float = PEER_WAIT_SECONDS) -> list[KnownService]:
         """Return all services. Those that do not answer in time have no summary."""
-        peers = await self._peers.read(PEER_WAIT_SECONDS if wait_seconds is None else wait_seconds)
+        peers = await self._peers.read(wait_seconds)
         own = await summarize_service(self._settings, self._poller)
         return list_services(own, peers, self._poller.registry().services or ())
 
-    async def system(self, wait_seconds: float | None = None) -> SystemView:
-        return assemble(await self.services(wait_seconds))
-
     async def overview(self) -> Overview:
         """Return the overview, with this service's problems and the losses that concern it."""
-        system = await self.system(None if self._poller.losses() else OVERVIEW_WAIT_SECONDS)
+        system = assemble(await self.services(PEER_WAIT_SECONDS if self._poller.losses() else OVERVIEW_WAIT_SECONDS))
         overview = await self._poller.overview()
         name = overview.service
         return replace(
