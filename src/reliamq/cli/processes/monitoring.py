@@ -68,8 +68,7 @@ def monitor_in_thread(app: Reliamq) -> Iterator[None]:
 
     async def monitor() -> None:
         async with background_tasks(app.watch()):
-            while not ended.is_set():  # noqa: ASYNC110  # another thread sets the event
-                await asyncio.sleep(CLOSE_SECONDS / 5)
+            await asyncio.to_thread(ended.wait)
 
     thread = threading.Thread(target=lambda: asyncio.run(monitor()), name="monitor", daemon=True)
     thread.start()
