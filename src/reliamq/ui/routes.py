@@ -55,7 +55,16 @@ from reliamq.ui.situation import SituationReader, SystemParams
 from reliamq.ui.system.assembly import assemble, focus_on
 from reliamq.ui.system.results import SystemView
 from reliamq.ui.tenants import select_tenants
-from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
+from reliamq.ui.topics import (
+    GroupDetail,
+    GroupParams,
+    TopicDetail,
+    TopicList,
+    TopicParams,
+    list_topics,
+    show_group,
+    show_topic,
+)
 
 __all__ = ["ROUTES", "Endpoints", "HttpRoute", "JobList", "Switched"]
 
@@ -90,7 +99,6 @@ class Endpoints:
         self._app = app
         self._poller = OverviewPoller(app, background)
         self._activity = ActivityCache(app, background)
-        self._topics = TopicViews(app, self._poller, self._activity)
         self._scans = ScanCache(app, background)
         self._situation = SituationReader(app.settings, self._poller, background)
         self._evidence = EvidenceServer(app, self._situation)
@@ -114,15 +122,15 @@ class Endpoints:
 
     async def topics(self, params: Params, user: User) -> TopicList:
         """List the topics."""
-        return await self._topics.topics()
+        return await list_topics(self._app, self._poller, self._activity)
 
     async def topic(self, params: TopicParams, user: User) -> TopicDetail:
         """Show the throughput of a topic, and the throughput, latency and lag of its consumer groups."""
-        return await self._topics.topic(params)
+        return await show_topic(self._app, self._poller, self._activity, params)
 
     async def group(self, params: GroupParams, user: User) -> GroupDetail:
         """Show the throughput, latency, lag, consumers and handlers of a consumer group on one topic."""
-        return await self._topics.group(params)
+        return await show_group(self._app, self._poller, self._activity, params)
 
     async def retries(self, params: GroupRetryParams, user: User) -> RetryList:
         """List the messages that have failed in a consumer group, and will get another attempt."""

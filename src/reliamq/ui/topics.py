@@ -14,7 +14,16 @@ from reliamq.ui.activity import Activity, ActivityCache, Latency, Throughput
 from reliamq.ui.overview import GroupRow, GroupSample, OverviewPoller
 from reliamq.ui.params import Params
 
-__all__ = ["GroupDetail", "GroupParams", "TopicDetail", "TopicList", "TopicParams", "TopicViews"]
+__all__ = [
+    "GroupDetail",
+    "GroupParams",
+    "TopicDetail",
+    "TopicList",
+    "TopicParams",
+    "list_topics",
+    "show_group",
+    "show_topic",
+]
 
 
 class TopicParams(Params):
@@ -112,70 +121,67 @@ class GroupDetail:
     troubles: list[str]
 
 
-class TopicViews:
-    """Combines the polled status of the groups with the activity in the databases."""
+async def list_topics(app: Reliamq, poller: OverviewPoller, cache: ActivityCache) -> TopicList:
+    """Combine the polled status of the groups with the activity in the databases."""
+    activity = await cache.get(None)
+    overview = await poller.overview()
 
-    def __init__(self, app: Reliamq, poller: OverviewPoller, activity: ActivityCache) -> None:
-        self._app = app
-        self._poller = poller
-        self._activity = activity
+    rows = [
+        TopicRow(name, _types(app, name), activity.sent(name).per_second, _groups_of(overview.groups, name))
+        for name in Internals(app).user_topics
+    ]
+    return TopicList(rows, overview.troubles + activity.troubles, overview.unchecked)
 
-    async def topics(self) -> TopicList:
-        activity = await self._activity.get(None)
-        overview = await self._poller.overview()
 
-        rows = [
-            TopicRow(name, self._types(name), activity.sent(name).per_second, _groups_of(overview.groups, name))
-            for name in Internals(self._app).user_topics
-        ]
-        return TopicList(rows, overview.troubles + activity.troubles, overview.unchecked)
+async def show_topic(app: Reliamq, poller: OverviewPoller, cache: ActivityCache, params: TopicParams) -> TopicDetail:
+    """Raise HTTPException if the topic is unknown."""
+    name = params.topic
+    if name not in app.topics:
+        raise HTTPException(404, f"The application has no topic '{name}'.")
 
-    async def topic(self, params: TopicParams) -> TopicDetail:
-        """Raise HTTPException if the topic is unknown."""
-        name = params.topic
-        if name not in self._app.topics:
-            raise HTTPException(404, f"The application has no topic '{name}'.")
+    activity = await cache.get(name)
+    overview = await poller.overview()
+    return TopicDetail(
+        name,
+        _types(app, name),
+        is_sensitive=app.topics[name].sensitive,
+        sent=activity.sent(name),
+        groups=[_group_activity(poller, row, activity) for row in _groups_of(overview.groups, name)],
+        is_ready=activity.is_ready,
+        troubles=overview.troubles + activity.troubles,
+        unchecked=overview.unchecked and [entry for entry in overview.unchecked if entry.topic == name],
+    )
 
-        activity = await self._activity.get(name)
-        overview = await self._poller.overview()
-        return TopicDetail(
-            name,
-            self._types(name),
-            is_sensitive=self._app.topics[name].sensitive,
-            sent=activity.sent(name),
-            groups=[self._group_activity(row, activity) for row in _groups_of(overview.groups, name)],
-            is_ready=activity.is_ready,
-            troubles=overview.troubles + activity.troubles,
-            unchecked=overview.unchecked and [entry for entry in overview.unchecked if entry.topic == name],
-        )
 
-    async def group(self, params: GroupParams) -> GroupDetail:
-        """Raise HTTPException if the topic or the group is unknown."""
-        overview = await self._poller.overview()
-        row = next((row for row in _groups_of(overview.groups, params.topic) if row.group == params.group), None)
-        if row is None:
-            raise HTTPException(404, f"The application has no group '{params.group}' on topic '{params.topic}'.")
+async def show_group(app: Reliamq, poller: OverviewPoller, cache: ActivityCache, params: GroupParams) -> GroupDetail:
+    """Raise HTTPException if the topic or the group is unknown."""
+    overview = await poller.overview()
+    row = next((row for row in _groups_of(overview.groups, params.topic) if row.group == params.group), None)
+    if row is None:
+        raise HTTPException(404, f"The application has no group '{params.group}' on topic '{params.topic}'.")
 
-        activity = await self._activity.get(row.topic)
-        handlers = [
-            HandlerRow(handler.name, handler.message_type, handler.effects, handler.concurrency)
-            for handler in self._app.handlers
-            if (handler.topic.name, handler.group) == (row.topic, row.group)
-        ]
-        return GroupDetail(
-            self._group_activity(row, activity),
-            handlers,
-            can_pause=overview.can_pause,
-            is_ready=activity.is_ready,
-            troubles=overview.troubles + activity.troubles,
-        )
+    activity = await cache.get(row.topic)
+    handlers = [
+        HandlerRow(handler.name, handler.message_type, handler.effects, handler.concurrency)
+        for handler in app.handlers
+        if (handler.topic.name, handler.group) == (row.topic, row.group)
+    ]
+    return GroupDetail(
+        _group_activity(poller, row, activity),
+        handlers,
+        can_pause=overview.can_pause,
+        is_ready=activity.is_ready,
+        troubles=overview.troubles + activity.troubles,
+    )
 
-    def _group_activity(self, row: GroupRow, activity: Activity) -> GroupActivity:
-        key = (row.topic, row.group)
-        return GroupActivity(row, activity.handled(*key), activity.latency(*key), self._poller.group_history(*key))
 
-    def _types(self, topic: str) -> list[str]:
-        return [type_name(model) for model in self._app.topics[topic].models]
+def _group_activity(poller: OverviewPoller, row: GroupRow, activity: Activity) -> GroupActivity:
+    key = (row.topic, row.group)
+    return GroupActivity(row, activity.handled(*key), activity.latency(*key), poller.group_history(*key))
+
+
+def _types(app: Reliamq, topic: str) -> list[str]:
+    return [type_name(model) for model in app.topics[topic].models]
 
 
 def _groups_of(rows: list[GroupRow], topic: str) -> list[GroupRow]:
