@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.live import Live
 
 from reliamq.cli.output.errors import describe_error
-from reliamq.cli.output.terminal import fail
+from reliamq.cli.output.terminal import EXIT_INTERRUPTED, fail
 from reliamq.cli.proving.bodies import copy_bodies
 from reliamq.cli.proving.brokers import BrokerKiller
 from reliamq.cli.proving.output import print_introduction, print_result, progress_reporter, result_json
@@ -28,7 +28,6 @@ from reliamq.cli.proving.report import write_report
 __all__ = ["exit_code", "prove"]
 
 EXIT_VIOLATION = 1
-EXIT_INTERRUPTED = 130
 DEFAULT_SECONDS = 10.0
 DEFAULT_BROKER_KILL_INTERVAL = 5.0
 

@@ -31,7 +31,7 @@ from reliamq.brokers import brokers_of
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import App, TenantName
 from reliamq.cli.commands.line_checks import parse_line
-from reliamq.cli.output.terminal import EXIT_ERROR, fail, print_notice
+from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_INTERRUPTED, fail, print_notice
 from reliamq.cli.runner import report_periodically, run_async
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
@@ -44,7 +44,6 @@ __all__ = ["publish"]
 
 STDIN = Path("-")
 EXIT_UNCONFIRMED = 1
-EXIT_INTERRUPTED = 130
 MAX_ERRORS_SHOWN = 20
 """The number of errors of each kind that are printed. Further errors are only counted."""
 LINE_LENGTH_FACTOR = 10

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "EXIT_ERROR",
+    "EXIT_INTERRUPTED",
     "TRACEBACK_VARIABLE",
     "confirm",
     "escape_controls",
@@ -34,6 +35,7 @@ __all__ = [
 
 EXIT_ERROR = 2
 """The exit code for invalid arguments, input or configuration, and for an unreachable server."""
+EXIT_INTERRUPTED = 130
 TRACEBACK_VARIABLE = "RELIAMQ_TRACEBACK"
 """The environment variable that enables full tracebacks."""
 
