@@ -14,15 +14,16 @@ import anyio
 
 from reliamq.cli.proving.ledger import Ledger
 from reliamq.cli.proving.plan import Rule
-from reliamq.monitoring import Listener, PublishedBatch, observe_publisher
 from reliamq.spi import (
     CLAIM_BYTES,
     Ack,
     Backend,
     Confirmation,
     Delivery,
+    Message,
     OutboxClaims,
     OutboxRow,
+    Outcome,
     Publisher,
     Rejection,
     Settlement,
@@ -76,12 +77,7 @@ class RecordingBackend:
         """Open a publisher that records confirmations."""
         async with self._backend.publisher() as publisher:
             self._ledger.begin()
-            yield observe_publisher(publisher, self.name, [Listener(published=self._record_confirmations)])
-
-    def _record_confirmations(self, batch: PublishedBatch) -> None:
-        confirmed = [outcome.message_id for outcome in batch.outcomes if isinstance(outcome, Confirmation)]
-        for event in self._events if confirmed else ():
-            self._ledger.write(event, confirmed)
+            yield _RecordingPublisher(publisher, self._ledger, self._events)
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
@@ -92,6 +88,22 @@ class RecordingBackend:
         async with self._backend.subscription(topic, group, lease=lease) as subscription:
             self._ledger.begin()
             yield wrapper(subscription, self._ledger)
+
+
+class _RecordingPublisher:
+    def __init__(self, publisher: Publisher, ledger: Ledger, events: Sequence[str]) -> None:
+        self._events = events
+        self._publisher = publisher
+        self._ledger = ledger
+        self.route = publisher.route
+        self.gathering_rounds = publisher.gathering_rounds
+
+    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
+        confirmed = [outcome.message_id for outcome in outcomes if isinstance(outcome, Confirmation)]
+        for event in self._events if confirmed else ():
+            self._ledger.write(event, confirmed)
+        return outcomes
 
 
 class _RecordingSubscription:
