@@ -114,7 +114,12 @@ WORKER_STEPS: Sequence[Step[Worker]] = (
     Step("checkpoints", Role.WORKER, Worker.monitoring_checkpoints),
 )
 
-STEPS: Sequence[Step[Any]] = (*COMMON_STEPS, *RELAY_STEPS, *WORKER_STEPS)
+STEPS: Sequence[Step[Any]] = (
+    Step("open-files", Role.WORKER, Worker.check_open_files),  # it needs no server, so it does not wait for one
+    *COMMON_STEPS,
+    *RELAY_STEPS,
+    *WORKER_STEPS,
+)
 
 
 async def run_steps(entry: EntryPoint) -> bool:

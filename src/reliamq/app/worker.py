@@ -89,6 +89,11 @@ class Worker(EntryPoint):
 
     # --- startup steps ---------------------------------------------------------------------------------------------
 
+    def check_open_files(self) -> None:
+        """Raise ConfigurationError if the subscriptions cannot fit into the limit on open files."""
+        topics = [name for topic, _ in self._select().handlers for name in self._consumed_topics(topic)]
+        check_open_file_limit(self.app.backend, topics)
+
     def select_handlers(self) -> None:
         """Create the parts of the worker, without connecting. The topics of the schedules are known by now."""
         app = self.app
@@ -111,7 +116,6 @@ class Worker(EntryPoint):
 
         feeds = {key: self._feeds_of(key) for key in self._registry.handlers}
         self._feeds = [feed for key in feeds for feed in feeds[key]]
-        check_open_file_limit(self._backend, [topic for topic, _ in {(feed.topic, feed.group) for feed in self._feeds}])
 
         self.context: WorkerContext = WorkerContext(
             settings=self._settings,
@@ -206,8 +210,10 @@ class Worker(EntryPoint):
             places = ("", " on the previous broker")
             return [create(topic, *each) for each in zip(backend.sources, backend.members, places, strict=True)]
 
-        names = [topic, return_topic(topic)] if is_external(self._backend, self._registry.topics[topic]) else [topic]
-        return [create(name, self._backend, backend) for name in names]
+        return [create(name, self._backend, backend) for name in self._consumed_topics(topic)]
+
+    def _consumed_topics(self, topic: str) -> Sequence[str]:
+        return [topic, return_topic(topic)] if is_external(self.app.backend, self.app.topics[topic]) else [topic]
 
     async def _start_polling_pauses(self) -> None:
         """Poll the database for paused groups (C16). The same poll shows whether the database is reachable."""

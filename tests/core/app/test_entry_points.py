@@ -141,6 +141,13 @@ class Hazards:
         self._request.getfixturevalue("monkeypatch").setattr("reliamq.app.startup.STEPS", steps)
         return Service(self._folder, **BILLING)
 
+    async def too_few_open_files(self) -> Service:
+        await self._deploy(**BILLING)
+        patch = self._request.getfixturevalue("monkeypatch").setattr
+        patch("reliamq.brokers.open_files.open_file_limit", lambda: 1)
+        patch("reliamq.brokers.open_files._connections_per_subscription", lambda backend: 1)  # as if it were networked
+        return Service(self._folder, **BILLING)
+
     async def short_inbox_window(self) -> Service:
         await self._deploy(**BILLING)
         return Service(self._folder, **BILLING, worker={"processed_window": 60})
@@ -234,6 +241,7 @@ def check(hazard: Callable, step: str, protects: set[str], error: str, *, is_slo
 
 CHECKS = [
     check(Hazards.new_check, "new", EVERYTHING, "the new check has failed"),
+    check(Hazards.too_few_open_files, "open-files", {WORKS}, "but its limit is 1"),
     check(Hazards.short_inbox_window, "handlers", {OPENS, WORKS}, "could take effect twice"),
     check(Hazards.reconciling_without_sent_rows, "settings", EVERYTHING, "sent rows are not kept"),
     check(Hazards.marked_database, "environment", EVERYTHING, "database .* belongs to environment 'production'"),
