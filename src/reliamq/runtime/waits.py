@@ -78,7 +78,7 @@ class Reason(Enum):
     TOPIC_MOVED = _Definition(
         Scope.PROCESS,
         "{}; the log has the settings broker and previous_broker for it",
-        until="The process is deployed with those settings.",
+        until="The process is deployed with the new broker of the topic.",
     )
 
     SCHEDULE_TAKEN = _Definition(
@@ -102,7 +102,7 @@ class Reason(Enum):
     GROUP_SUSPENDED = _Definition(
         Scope.GROUP,
         "{}",
-        until="You run the command in the message, because the group was renamed or removed.",
+        until="You finish or undo the rename or the removal of the group, as the message says.",
         effect=Effect.UNSUBSCRIBE,
     )
     CONNECTING = _Definition(
@@ -117,12 +117,12 @@ class Reason(Enum):
     SCHEDULE_SHARED = _Definition(
         Scope.GROUP,
         "another worker takes runs of this schedule for {}; give each schedule its own name= in app.every",
-        until="The workers of only one of the functions run.",
+        until="Only one function runs under the name of the schedule.",
     )
     ANNOUNCING_TYPES = _Definition(
         Scope.GROUP,
         "the other workers are still learning which types it handles",
-        until="They have read its registration, which takes a few seconds.",
+        until="The other workers have read its registration, which takes a few seconds.",
     )
     NOT_IN_GROUP = _Definition(
         Scope.GROUP, "it is not in its group", until="The consumer reaches the broker, and joins its group."
@@ -134,7 +134,7 @@ class Reason(Enum):
     LEFT_TO_PEERS = _Definition(
         Scope.GROUP,
         "it leaves its partitions to workers that handle more types",
-        until="The registrations of those workers have expired.",
+        until="The workers that handle more types have stopped.",
         effect=Effect.RELEASE,
         is_ready=True,
     )
@@ -142,7 +142,7 @@ class Reason(Enum):
     HANDLED_BY_PEERS = _Definition(
         Scope.MESSAGE_TYPE,
         "only other workers handle {}",
-        until="One of them receives the messages, or their registrations have expired.",
+        until="Such a worker receives the messages, or the last one has stopped.",
         is_ready=True,
     )
     CIRCUIT_OPEN = _Definition(
@@ -150,7 +150,7 @@ class Reason(Enum):
     )
 
     RELAY_OUTAGE = _Definition(
-        Scope.RELAY, "it waits for the database or the broker", until="Both answer. The log names the error."
+        Scope.RELAY, "it waits for the database or the broker", until="The server answers. The log names the error."
     )
     DATABASE_SILENT = _Definition(
         Scope.RELAY, "the database does not answer", until="The database answers, or the request times out."
@@ -158,7 +158,7 @@ class Reason(Enum):
     UNRELATED_BROKER = _Definition(
         Scope.RELAY,
         "the database's production relays use another broker; correct the setting database or broker",
-        until="The records of those relays have expired, or this one is deployed with their broker.",
+        until="The production relays have stopped, or this relay is deployed with their broker.",
     )
     RESTORE_UNFINISHED = _Definition(Scope.RELAY, "{}", until="The restore of the database has finished.")
     TENANTS_UNLISTED = _Definition(
@@ -168,7 +168,10 @@ class Reason(Enum):
         Scope.RELAY, "it serves no tenant; for example {}", until="The relay of any tenant works."
     )
     RELAY_STANDBY = _Definition(
-        Scope.RELAY, "the relays of other web processes are active", until="One of them stops.", is_ready=True
+        Scope.RELAY,
+        "the relays of other web processes are active",
+        until="An active relay stops or fails.",
+        is_ready=True,
     )
 
     NO_PROGRESS = _Definition(
