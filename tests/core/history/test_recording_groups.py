@@ -17,7 +17,7 @@ from sqlalchemy import make_url, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import CloudEvents, FencingToken, Reliamq, Settings, Tenant, outbox
-from reliamq.brokers.single import SingleBroker
+from reliamq.brokers import BrokerConnections
 from reliamq.database import open_engine
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
 from reliamq.stores.group_table.rows import WHOLE_GROUP
@@ -224,7 +224,7 @@ async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
 
     # The recorded time is late by the latency of a query, so the declaration must be older than any such delay
     declared_at = time.monotonic() - 120
-    monkeypatch.setattr(SingleBroker, "declared_at", lambda *_: declared_at)
+    monkeypatch.setattr(BrokerConnections, "declared_at", lambda *_: declared_at)
 
     acme, bolt = (f"sqlite:///{tmp_path}/{name}.db" for name in ("acme", "bolt"))
     tenants = [Tenant("acme", database=acme)]
