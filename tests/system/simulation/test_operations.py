@@ -68,7 +68,8 @@ def test_the_simulation_finds_a_laptop_that_takes_orders_unnoticed(monkeypatch):
 
 @pytest.mark.full
 def test_the_simulation_finds_a_renamed_group_that_resumes_after_a_rollback(monkeypatch):
-    monkeypatch.setattr("reliamq.group_catalog.suspensions.find_suspension", lambda *_: None)
+    for module in ("group_catalog.suspensions", "deployment.state.admission"):
+        monkeypatch.setattr(f"reliamq.{module}.find_suspension", lambda *_: None)
 
     assert is_found("repeat", "rename billing, roll_back billing, resume billing")
 
