@@ -34,7 +34,7 @@ async def test_a_web_process_is_ready_while_its_relay_and_worker_wait(
         await eventually(lambda: shop.app.health().started)
         response = await probe(shop.app)
         assert response.status_code == 200
-        assert "warning: the relay: it is waiting for the broker" in response.text
+        assert "warning: the relay: it is starting, in the step 'brokers'" in response.text
         assert (await probe(shop.app, web=False)).status_code == 503
 
     assert (await probe(shop.app)).text == "the application is not open\n"
