@@ -73,7 +73,7 @@ COMMON_STEPS: Sequence[Step[EntryPoint]] = (
     Step("deployment-state", Role.PROCESS, lambda e: e.state.recording()),
     Step("group-records", Role.PROCESS, EntryPoint.record_groups),
     Step("distinct-brokers", Role.PROCESS, lambda e: e.features.migration.require_distinct_brokers()),
-    Step("saga-tables", Role.APPLICATION | Role.STANDALONE_WORKER, EntryPoint.check_saga_tables),
+    Step("saga-tables", Role.APPLICATION, EntryPoint.check_saga_tables),
     Step("packet-limit", Role.PROCESS, EntryPoint.check_packet_limit),
     # A web application opens while its broker is down
     Step("brokers", Role.INNER, EntryPoint.wait_for_broker),
@@ -92,6 +92,7 @@ RELAY_STEPS: Sequence[Step[RelayRunner]] = (
 # A worker's refusals come before it adds a scheduled run, or is recorded or registered
 WORKER_STEPS: Sequence[Step[Worker]] = (
     Step("consumers", Role.WORKER, Worker.select_handlers),
+    Step("saga-tables", Role.STANDALONE_WORKER, Worker.check_tables_of_own_sagas),
     Step("providers", Role.WORKER, Worker.open_providers, is_traced=True),
     Step("consumer-schemas", Role.WORKER, Worker.open_topics, is_traced=True),
     Step("databases", Role.WORKER, Worker.open_databases),

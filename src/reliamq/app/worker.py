@@ -129,6 +129,10 @@ class Worker(EntryPoint):
             peers={},
         )
 
+    async def check_tables_of_own_sagas(self) -> None:
+        if self.features.saga_extension is not None and self.features.saga_extension.sagas_of(self.context):
+            await self.check_saga_tables()
+
     async def open_providers(self) -> None:
         """Open the provided values, which may block for a while. From then on, a blocked event loop fails liveness."""
         self._providers = await self.stack.enter_async_context(self._registry.open_providers())

@@ -115,15 +115,16 @@ class SagaExtension(Extension):
                 await check_writable(engine, saga_tables(databases.settings.tables))
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
-        for saga in self._sagas_of(worker):
+        for saga in self.sagas_of(worker):
             self._runners[saga.name] = SagaRunner(saga._definition, worker.settings, worker.clock, worker.losses)
         return nullcontext()
 
     def worker_jobs(self, worker: WorkerContext) -> Iterator[Job]:
-        if retentions := {saga.name: _retention_of(saga, worker.settings) for saga in self._sagas_of(worker)}:
+        if retentions := {saga.name: _retention_of(saga, worker.settings) for saga in self.sagas_of(worker)}:
             yield Job("saga-cleaning", partial(delete_expired, retentions, worker.clock), every=300, initial_delay=10)
 
-    def _sagas_of(self, worker: WorkerContext) -> Sequence[Saga[Any]]:
+    def sagas_of(self, worker: WorkerContext) -> Sequence[Saga[Any]]:
+        """Return the sagas that a worker runs."""
         return [saga for saga in self.by_name.values() if worker.runs_group(saga._definition.group)]
 
     async def status(self, status: Status, databases: Databases) -> Status:

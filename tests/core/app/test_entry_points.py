@@ -330,6 +330,25 @@ async def test_a_standalone_worker_and_relay_declare_their_topics_and_do_not_ent
         await eventually(lambda: service.handled == [1])
 
 
+@pytest.mark.full("core")
+async def test_missing_saga_tables_delay_only_a_standalone_worker_that_runs_a_saga(tmp_path, postgresql_url):
+    def create() -> Service:
+        return Service(tmp_path, **BILLING, sagas=["checkout"], database=postgresql_url)
+
+    await Service(tmp_path, **BILLING, database=postgresql_url).publish([1])
+    billing = create()
+    checkout = create()
+    waiting = "the worker of saga.checkout: it is starting, in the step 'saga-tables' [startup-step]"
+
+    async with running(
+        partial(billing.app.run_worker, groups=["billing"]), partial(checkout.app.run_worker, groups=["saga.checkout"])
+    ):
+        await eventually(lambda: billing.handled == [1] and waiting in checkout.app.health().not_ready)
+
+        await create().publish([2])  # opening the application creates the tables
+        await eventually(lambda: 2 in checkout.handled)
+
+
 async def test_an_application_opens_and_closes_beside_its_standalone_worker(tmp_path):
     service = Service(tmp_path, **BILLING)
     await service.start()
