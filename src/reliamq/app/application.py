@@ -336,12 +336,11 @@ class Reliamq(Lifecycle):
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
 
-        self._registry.select(groups, topics)  # rejects an unknown name before anything waits
+        worker = Worker(self, stop, self._outer_entry, groups, topics)
         if self._defers_to_harness:
             await stop.wait()
             return
 
-        worker = Worker(self, stop, self._outer_entry, groups, topics)
         self._running_workers += 1
         try:
             async with worker.stack:

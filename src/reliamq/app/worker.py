@@ -33,6 +33,7 @@ from reliamq.monitoring import (
     observe_dead_letters,
     observe_subscription,
 )
+from reliamq.runtime.waits import Waits
 from reliamq.spi import Backend, DeadLetters, Subscription, return_topic
 from reliamq.stores.pauses import polling_pauses
 from reliamq.stores.rate_limits import open_rate_limit_store
@@ -86,16 +87,17 @@ class Worker(EntryPoint):
         label = f"the worker of {', '.join([*groups, *topics])}" if groups or topics else "the worker"
         super().__init__(app, Role.STANDALONE_WORKER if outer is None else Role.INNER_WORKER, label, stop, outer)
         self._select = partial(app._registry.select, groups, topics)
+        self._registry = self._select()  # rejects an unknown name before anything waits
 
     # --- startup steps ---------------------------------------------------------------------------------------------
 
     def check_open_files(self) -> None:
         """Raise ConfigurationError if the subscriptions cannot fit into the limit on open files."""
-        topics = [name for topic, _ in self._select().handlers for name in self._consumed_topics(topic)]
+        topics = [name for topic, _ in self._registry.handlers for name in self._consumed_topics(topic)]
         check_open_file_limit(self.app.backend, topics)
 
     def select_handlers(self) -> None:
-        """Create the parts of the worker, without connecting. The topics of the schedules are known by now."""
+        """Create the parts of the worker, without connecting. A schedule may have got another topic by now."""
         app = self.app
         self._settings = app.settings
         self._infrastructure = app._infrastructure
@@ -225,9 +227,11 @@ class Worker(EntryPoint):
         if url is None or not self._infrastructure.polls_pauses:
             return
 
+        waits: dict[str, list[Waits]] = {}
+        for feed in self._feeds:
+            waits.setdefault(feed.group, []).append(feed.health.waits)
+
         monitor = self._database_monitor
-        groups = {feed.group for feed in self._feeds}
-        waits = {group: [feed.health.waits for feed in self._feeds if feed.group == group] for group in sorted(groups)}
         await self.stack.enter_async_context(polling_pauses(self.databases, waits, monitor.record_response))
         if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
             await self.stack.enter_async_context(monitor.running(url))
