@@ -5,7 +5,6 @@ To add a check, write a function that raises, and add a line to one of the lists
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -20,7 +19,7 @@ from reliamq.deployment.state.admission import suspending_retired_groups
 from reliamq.outages import may_be_transient
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.retrying import retry
-from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.tasks import finish_unless_stopped
 from reliamq.runtime.waits import Reason
 from reliamq.telemetry import otel
 
@@ -165,16 +164,9 @@ async def _run_step(step: Step[Any], entry: EntryPoint) -> None:
 async def _retry_step(step: Step[Any], entry: EntryPoint) -> None:
     """Repeat a step while a server is unavailable. `stop` interrupts it, because a silent server makes it slow."""
 
-    async def expire_on_stop(limit: asyncio.Timeout) -> None:
-        await entry.stop.wait()
-        limit.reschedule(0)
-
     def report(error: Exception) -> None:
         logger.warning("waiting for a server, trying again: %s", summarize_error(error))
 
-    try:
-        # A timeout cancels only once. A cancel scope would also cancel the cleanup of what the step has opened
-        async with asyncio.timeout(None) as limit, background_tasks(expire_on_stop(limit)):
-            await retry(partial(_run_step, step, entry), when=may_be_transient, on_retry=report)
-    except TimeoutError as error:
-        raise StartupStopped from error
+    attempts = retry(partial(_run_step, step, entry), when=may_be_transient, on_retry=report)
+    if not await finish_unless_stopped(entry.stop, attempts):
+        raise StartupStopped

@@ -27,6 +27,7 @@ from reliamq.app import Reliamq
 from reliamq.cli.output.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
 from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import finish_unless_stopped
 
 __all__ = ["EXIT_TEMPFAIL", "Work", "report_periodically", "run_async", "serve"]
 
@@ -136,7 +137,7 @@ async def serve(
 
 async def _open_and_run(app: Reliamq, work: Work, shutdown: _Shutdown) -> None:
     async with AsyncExitStack() as stack:
-        if not await shutdown.open_unless_stopped(stack.enter_async_context(app)):
+        if not await finish_unless_stopped(shutdown.stop, stack.enter_async_context(app)):
             return
 
         # Imported code is never freed, and rescanning it in every collection takes a fifth of a busy relay's time
@@ -156,26 +157,11 @@ class _Shutdown:
         self.stop = anyio.Event()
         self._scope = scope
         self._stopping_since = 0.0
-        self._open_timeout: asyncio.Timeout | None = None
 
     def log_duration(self) -> None:
         """Log how long the shutdown took, if a signal requested it."""
         if self.stop.is_set():
             logger.info("stopped after %.1f s", time.monotonic() - self._stopping_since)
-
-    async def open_unless_stopped(self, opening: Awaitable[object]) -> bool:
-        """Await `opening`, and cancel it if a signal arrives. Return whether the application is open."""
-        try:
-            # A timeout cancels only once. A cancel scope would also cancel the cleanup of what is already open
-            async with asyncio.timeout(None) as self._open_timeout:
-                await opening
-        except TimeoutError:
-            if not self.stop.is_set():
-                raise
-            return False
-        finally:
-            self._open_timeout = None
-        return True
 
     async def handle_signals(self, *, task_status: TaskStatus[None]) -> None:
         """Receive signals until cancelled."""
@@ -186,8 +172,6 @@ class _Shutdown:
                     self.stop.set()
                     self._stopping_since = time.monotonic()
                     logger.info("stopping: work in progress may finish; the next SIGINT cancels it")
-                    if self._open_timeout is not None:
-                        self._open_timeout.reschedule(0)  # expire now
                 # A second SIGTERM is ignored: systemd signals both a worker and its supervisor, which forwards it
                 elif number == signal.SIGINT:
                     self._scope.cancel()

@@ -14,6 +14,7 @@ import anyio.lowlevel
 __all__ = [
     "background_tasks",
     "end_tasks",
+    "finish_unless_stopped",
     "gather_all",
     "gather_results",
     "keep_until_it_ends",
@@ -114,6 +115,24 @@ async def run_until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:
 
     if not working.cancelled():
         working.result()
+
+
+async def finish_unless_stopped(stop: anyio.Event, work: Awaitable[object]) -> bool:
+    """Like `run_until`, but in the current task, so `work` may leave a task group open. Return whether it finished."""
+
+    async def expire_on_stop(limit: asyncio.Timeout) -> None:
+        await stop.wait()
+        limit.reschedule(0)
+
+    try:
+        # A timeout cancels only once. A cancel scope would also cancel the cleanup of what is already open
+        async with asyncio.timeout(None) as limit, background_tasks(expire_on_stop(limit)):
+            await work
+    except TimeoutError:
+        if not stop.is_set():
+            raise
+        return False
+    return True
 
 
 @asynccontextmanager
