@@ -121,6 +121,7 @@ class Reliamq(Lifecycle):
             transactions=transactions,
             lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
             tenants=tenants,
+            opened=self._opened,
         )
         self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems)
         self._web_lifespans: list[Any] = []
@@ -452,7 +453,7 @@ class Reliamq(Lifecycle):
 
         A group that was renamed or removed is refused with a `ConfigurationError` that says how to bring it back.
         """
-        await self._pauses().resume(group, by, partial(check_resume, self._create_context()))
+        await self._pauses().resume(group, by, partial(check_resume, self._features.context))
 
     async def paused(self) -> Mapping[str, Paused]:
         """Return the paused groups by name. Without a database, there are none. The application need not be open.

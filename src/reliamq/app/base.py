@@ -74,6 +74,7 @@ class ApplicationBase(Declarations):
         transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None,
         lifespan: Callable[[], AbstractAsyncContextManager[object]],
         tenants: Tenants | None,
+        opened: Callable[[], AbstractAsyncContextManager[object]],
     ) -> None:
         super().__init__(HandlerFactory(has_session=transactions is None))
         self.tenants = tenants
@@ -83,7 +84,7 @@ class ApplicationBase(Declarations):
         self._lifespan = lifespan
         self._has_inbox = transactions is None or self._custom_guard_has_inbox
         self._maintenance = MaintenanceRunner(partial(databases_of, self))
-        self._features = Features(self._create_context(), self._registry.schedules, tenants)
+        self._features = Features(self._create_context(opened), self._registry.schedules, tenants)
         self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
         self._session_factories: dict[bool, SessionFactory] = {}  # by whether they are async
         self._loss_reporters = LossReporters()
@@ -98,7 +99,7 @@ class ApplicationBase(Declarations):
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
 
-    def _create_context(self) -> AppContext:
+    def _create_context(self, opened: Callable[[], AbstractAsyncContextManager[object]]) -> AppContext:
         return AppContext(
             topics=self._registry.topics,
             get_handlers=self._registry.all_handlers,
@@ -113,12 +114,9 @@ class ApplicationBase(Declarations):
             create_databases=partial(databases_of, self),
             borrow_databases=self._borrow_databases,
             maintenance=self._maintenance,
-            opened=self._opened,
+            opened=opened,
             publish=self._publish_stored,
         )
-
-    def _opened(self) -> AbstractAsyncContextManager[object]:
-        raise NotImplementedError
 
     def _replace_topic(self, old: str, topic: Topic[Any]) -> None:
         self.include(topic)
