@@ -11,7 +11,7 @@ import anyio
 
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
-from reliamq.runtime.waits import Reason, Wait
+from reliamq.runtime.waits import Reason
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, ComponentHealth, Health
@@ -62,10 +62,6 @@ class HealthMonitor:
         return Health(
             tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())
         )
-
-    def waits(self) -> list[Wait]:
-        """Return everything for which the application waits now, even if it stays ready. Any thread may call this."""
-        return [wait for component in self._all_components() for wait in component.current_waits()]
 
     def _all_components(self) -> list[ComponentHealth]:
         startups = self._startups.copy()

@@ -15,7 +15,7 @@ __all__ = ["Effect", "Reason", "Scope", "Wait", "Waits"]
 
 
 class Scope(StrEnum):
-    """What waits."""
+    """The extent of the work that a reason holds."""
 
     PROCESS = "process"
     RELAY = "relay"
@@ -41,7 +41,7 @@ class _Definition:
     """The properties of a `Reason`.
 
     Attributes:
-        scope: What waits.
+        scope: The extent of the held work.
         cause: The text for readiness, with `{}` for the detail.
         until: The condition that ends the wait, for the troubleshooting page.
         effect: What a consumer does meanwhile.

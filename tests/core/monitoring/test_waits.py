@@ -129,7 +129,8 @@ async def test_a_paused_group_is_a_wait_that_leaves_the_worker_ready(tmp_path):
     service = Service(tmp_path, handles=["billing", "mail"])
 
     def waits() -> list[str]:
-        return [str(wait) for wait in service.app._health.waits()]
+        components = service.app._health._all_components()
+        return [str(wait) for component in components for wait in component.current_waits()]
 
     async with service.running():
         await eventually(lambda: service.app.health().started and not waits())
