@@ -172,8 +172,9 @@ def test_audit_rules_keep_the_names_of_their_settings(package: str) -> None:
 
 def test_a_code_changes_neither_equality_nor_json_and_survives_a_new_subject() -> None:
     coded = with_code(PLAIN, Reason.TOPIC_MOVED, "orders")
+    plain = replace(PLAIN)
 
-    assert (coded == PLAIN, coded == PLAIN, len({coded, PLAIN}), asdict(coded)) == (True, True, 1, asdict(PLAIN))
+    assert (coded == plain, plain == coded, len({coded, plain}), asdict(coded)) == (True, True, 1, asdict(plain))
     assert coded != replace(PLAIN, found="2")
     assert tag_of(replace(coded, subject="broker 'eu', topic orders")) == Tag(Reason.TOPIC_MOVED, "orders")
 
