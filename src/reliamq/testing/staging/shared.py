@@ -24,7 +24,7 @@ __all__ = ["Service", "SharedBroker", "groups_by_topic", "is_retry_of"]
 class Service:
     """The parts of one application that the harness drives."""
 
-    infrastructure: StagedSurroundings
+    environment: StagedSurroundings
     backend: StagedBackend
     worker: StagedWorker
     outbox: StagedOutbox | TenantOutboxes | None

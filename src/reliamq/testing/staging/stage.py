@@ -106,17 +106,17 @@ class Stage:
         """
         names = [provided.__name__ for provided in self.app.provided]
         need(kind in self.app.provided, "replace: kind", f"a type that the application provides, {names}", kind)
-        self._service.infrastructure.replaced[kind] = value
+        self._service.environment.replaced[kind] = value
         self._service.worker.is_outdated = True
 
     @property
     def deliver_twice(self) -> bool:
         """Whether each message is delivered again after its handler has succeeded. A test may set it."""
-        return self._service.infrastructure.delivers_twice
+        return self._service.environment.delivers_twice
 
     @deliver_twice.setter
     def deliver_twice(self, twice: bool) -> None:
-        self._service.infrastructure.delivers_twice = twice
+        self._service.environment.delivers_twice = twice
 
     # --- actions ---------------------------------------------------------------------------------------------------
 
@@ -173,7 +173,7 @@ class Stage:
 
         has_sent = False
         for service in self._services:
-            if service.outbox is not None and await service.outbox.send(service.infrastructure.registry):
+            if service.outbox is not None and await service.outbox.send(service.environment.registry):
                 has_sent = True
 
         return has_sent or bool(self._ledger.busy())
