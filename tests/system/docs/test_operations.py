@@ -237,7 +237,8 @@ def strings_in_source() -> str:
 @pytest.mark.full("tutorial")
 def test_every_message_on_the_troubleshooting_page_is_in_the_source() -> None:
     page = (DOCS / "operations" / "troubleshooting.md").read_text("utf-8")
-    messages = re.findall(r"^\| `(.+?)` \|", page, re.M)
+    _, _, section = page.partition("\n## Error messages\n")
+    messages = re.findall(r"^\| `(.+?)` \|", section, re.M)
     fragments = [fragment.strip() for message in messages for fragment in message.split("…")]
     source = strings_in_source()
 
