@@ -53,7 +53,7 @@ class Service:
         self._deployment = stack.enter_context(
             deployed(f"steady-{name}", server, topics, broker.url, broker.durability)
         )
-        self._deployment.enable_telemetry()
+        self._deployment.set(SCALE_TELEMETRY="on")
         self._deployment.declare()
         web = self._deployment.start_web()
         self._processes = [web, *(self._deployment.start_worker(f"--metrics={port}") for port in self._metrics_ports)]

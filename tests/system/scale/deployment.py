@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 from tests import ROOT
 from tests.integrations.cli import RELIAMQ
@@ -18,13 +19,15 @@ from tests.support.servers.postgresql import PostgresqlServer
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 from tests.system.scale.database import Database, fresh_database
-from tests.system.scale.processes import Process, WebProcess
+from tests.system.scale.processes import ProbedProcess, Process, WebProcess
 from tests.system.upgrade.released import environment
 
 APP = "tests.system.scale.service:app"
 LOGS = ROOT / "build" / "server-logs"
 POLL_SECONDS = 0.25
 LOGGED_PROBLEM = re.compile(r"^(?! ).*?((?:WARNING|ERROR|CRITICAL|FATAL|\w+Error\b).*)", re.MULTILINE)
+AUDIT_SUMMARY = "the audit of the broker found"
+"""Each start repeats this warning about the configuration of the tests' servers."""
 
 
 class Deployment:
@@ -58,9 +61,9 @@ class Deployment:
         for source in set(inherited["PYTHONPATH"].split(os.pathsep)) - {str(ROOT)}:
             compileall.compile_dir(source, quiet=1)
 
-    def enable_telemetry(self) -> None:
-        """Turn on traces and metrics in the processes that start from now on."""
-        self._environment["SCALE_TELEMETRY"] = "on"
+    def set(self, **variables: str) -> None:
+        """Set environment variables for the processes that start from now on."""
+        self._environment |= variables
 
     def declare(self) -> None:
         process = self.start("declare", [*RELIAMQ, "declare", APP])
@@ -73,6 +76,11 @@ class Deployment:
     def start_worker(self, *options: str) -> Process:
         name = self._next_name("worker")
         return self.start(name, [*RELIAMQ, "run", APP, f"--health-file={name}.health", *options])
+
+    def start_probed_worker(self, *options: str) -> ProbedProcess:
+        """Start a worker whose readiness is read from `/readyz`."""
+        name = self._next_name("worker")
+        return self._add(ProbedProcess(name, [*RELIAMQ, "run", APP, *options], self._environment_of(name), self.folder))
 
     def start_web(self) -> WebProcess:
         name = self._next_name("web")
@@ -99,7 +107,13 @@ class Deployment:
         for process in self._started:
             process.kill()
 
-    def wait(self, condition: Callable[[], object], subject: str, seconds: float = PROGRAM_TIMEOUT_SECONDS) -> None:
+    def wait(
+        self,
+        condition: Callable[[], object],
+        subject: str,
+        seconds: float = PROGRAM_TIMEOUT_SECONDS,
+        interval: float = POLL_SECONDS,
+    ) -> None:
         """Wait for a condition. Raise `ProcessFailed` as soon as any process fails."""
 
         def is_met() -> object:
@@ -107,7 +121,7 @@ class Deployment:
                 process.check_running()
             return condition()
 
-        wait_until(is_met, seconds, describe=lambda: f"while waiting for {subject}", interval=POLL_SECONDS)
+        wait_until(is_met, seconds, describe=lambda: f"while waiting for {subject}", interval=interval)
 
     def wait_until_ready(self, *processes: Process) -> None:
         for process in processes:
@@ -133,16 +147,13 @@ class Deployment:
         lines = [f"The logs are in {self.folder}", f"Connections now: {format_counts(self.database.sessions())}"]
         lines += [f"{process.name}: {process.health()[:500]}" for process in self._running if not process.is_ready()]
 
-        counts: Counter[str] = Counter()
-        examples: dict[str, str] = {}
-        logs = {process.name: process.log for process in self._started} | {"postgresql": self.database.log}
-        for name, log in logs.items():
-            for problem in LOGGED_PROBLEM.findall(log.read_text(errors="replace")):
-                pattern = re.sub(r"\w*\d\w*", "", problem)
-                counts[pattern] += 1
-                examples.setdefault(pattern, f"as in {name}.log: {problem[:300]}")
-        lines += [f"{count} x, {examples[pattern]}" for pattern, count in counts.most_common(15)]
+        problems = self.logged_problems() + _problems_in(self.database.log)
+        lines += [f"{count} x {problem}" for problem, count in problems.most_common(15)]
         return "\n".join(lines)
+
+    def logged_problems(self) -> Counter[str]:
+        """Count the warnings and errors of all processes, with `N` for each word that has a digit."""
+        return sum((_problems_in(process.log) for process in self._started), Counter())
 
     def _next_name(self, role: str) -> str:
         self._numbers[role] += 1
@@ -155,6 +166,11 @@ class Deployment:
         self._started.append(process)
         self._running.append(process)
         return process
+
+
+def _problems_in(log: Path) -> Counter[str]:
+    problems = [line for line in LOGGED_PROBLEM.findall(log.read_text(errors="replace")) if AUDIT_SUMMARY not in line]
+    return Counter(re.sub(r"\w*\d\w*", "N", problem)[:300] for problem in problems)
 
 
 def format_counts(counts: Counter[str]) -> str:

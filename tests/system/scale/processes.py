@@ -6,13 +6,15 @@ import signal
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import psutil
 
 from tests.support.run import is_running
 from tests.support.servers.cluster import free_ports, is_listening
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 WEB_PORTS = range(11_000, 12_000)
 
@@ -85,6 +87,23 @@ class Process:
 
     def _failure(self, event: str) -> ProcessFailed:
         return ProcessFailed(f"{self.name} {event}\n{self.log.read_text(errors='replace')[-3000:]}")
+
+
+class ProbedProcess(Process):
+    """A command with the option `--health`."""
+
+    def __init__(self, name: str, command: Sequence[str], environment: Mapping[str, str], folder: Path) -> None:
+        (self._port,) = free_ports(1, WEB_PORTS)
+        super().__init__(name, [*command, f"--health={self._port}"], environment, folder)
+
+    def health(self) -> str:
+        try:
+            with closing(HTTPConnection("127.0.0.1", self._port, timeout=TIMEOUT_SECONDS)) as connection:
+                connection.request("GET", "/readyz")
+                with connection.getresponse() as response:
+                    return "ready" if response.status == 200 else f"not ready: {response.read().decode()}"
+        except OSError as error:
+            return f"not ready: {error!r}"
 
 
 class WebProcess(Process):

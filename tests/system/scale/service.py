@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Reliamq
 
 PROCESS = os.environ["SCALE_PROCESS"]
+GROUP = os.environ.get("SCALE_GROUP", "books")
 INSERT_EFFECT = text("INSERT INTO effects VALUES (:number, :worker) RETURNING (SELECT seconds FROM slowness)")
 
 
@@ -34,4 +35,4 @@ if "SCALE_TELEMETRY" in os.environ:
 app = Reliamq()
 topics = [app.topic(name, Event, key=lambda event: event.key) for name in os.environ["SCALE_TOPICS"].split()]
 for topic in topics:
-    app.handler(topic, group="books", effects="transaction")(apply)
+    app.handler(topic, group=GROUP.format(topic=topic.name), effects="transaction")(apply)

@@ -38,14 +38,16 @@ class Traffic:
 
     Args:
         topics: The numbers of the topics that get the series of requests, in turn.
+        series: The number of requests in a series.
 
     Attributes:
         requests: The finished requests.
     """
 
-    def __init__(self, topics: Sequence[int]) -> None:
+    def __init__(self, topics: Sequence[int], series: int = SERIES) -> None:
         self.requests: list[Request] = []
         self._topics = topics
+        self._series_length = series
         self._targets: deque[WebProcess] = deque()
         self._in_flight: Counter[WebProcess] = Counter()
         self._changed = threading.Condition()
@@ -77,12 +79,12 @@ class Traffic:
 
     def send_series(self) -> None:
         series = next(self._series)
-        for _ in range(SERIES):
+        for _ in range(self._series_length):
             self.send(self._topics[series % len(self._topics)], series)
 
     def send_concurrently(self, clients: int, requests: int) -> None:
         with ThreadPoolExecutor(clients) as pool:
-            list(pool.map(lambda _: self.send_series(), range(requests // SERIES)))
+            list(pool.map(lambda _: self.send_series(), range(requests // self._series_length)))
 
     def send_backlog(self, topics: Sequence[int], count: int) -> list[int]:
         """Spread slow events evenly over topics, and return the accepted numbers. Calls must not overlap."""
@@ -104,7 +106,7 @@ class Traffic:
 
             def start_series() -> float:
                 started.append(pool.submit(self.send_series))
-                return generator.expovariate(rate / SERIES)
+                return generator.expovariate(rate / self._series_length)
 
             try:
                 with repeating(start_series):
