@@ -7,7 +7,7 @@ in a lower layer, and get a `reliamq.extensions.AppContext` instead.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 from reliamq.app.application import Reliamq
@@ -137,6 +137,10 @@ class Internals:
     def check_selection(self, groups: Collection[str], topics: Collection[str]) -> None:
         """Raise ConfigurationError if a group or a topic selects no handler, as `Reliamq.run_worker` would."""
         self._app._registry.select(groups, topics)
+
+    def keeping_engines(self) -> AbstractAsyncContextManager[object]:
+        """Let a worker or a relay in the block continue on the database connection with which the application opens."""
+        return self._app._maintenance.keeping_engines()
 
     def set_attached(self) -> None:
         self._app._is_attached = True

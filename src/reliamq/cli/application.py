@@ -12,6 +12,8 @@ import os
 import sys
 import sysconfig
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
@@ -29,25 +31,37 @@ from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
 from reliamq.telemetry.logs import enable_loggers
 
-__all__ = ["check_topic", "find_memory_broker", "load_app", "load_app_to_change", "load_shared_app", "log_to_stderr"]
+__all__ = [
+    "check_topic",
+    "exiting_if_invalid",
+    "find_memory_broker",
+    "import_shared_app",
+    "load_app",
+    "load_app_to_change",
+    "load_shared_app",
+    "log_to_stderr",
+]
+
+
+class InvalidApplication(Exception):
+    """The application cannot be loaded. Its cause, if any, is the error of the import."""
+
+
+@contextmanager
+def exiting_if_invalid() -> Iterator[None]:
+    """Print the message of an `InvalidApplication` from the block, and exit with code 2."""
+    try:
+        yield
+    except InvalidApplication as error:
+        if error.__cause__ is not None and os.environ.get(TRACEBACK_VARIABLE):
+            traceback.print_exception(error.__cause__)
+        fail(str(error))
 
 
 def load_app(target: str) -> Reliamq:
     """Import the application that `target` names, such as `orders:app`. Exit with code 2 on failure."""
-    module_name, _, attribute = target.partition(":")
-    _check_target(target, module_name, attribute)
-
-    if "" not in sys.path:
-        sys.path.insert(0, "")  # the working directory
-    module = _import_module(module_name)
-
-    try:
-        app = attrgetter(attribute)(module)  # the attribute may be a dotted path
-    except AttributeError:
-        fail(f"module '{module_name}' has no '{attribute}'")
-    if not isinstance(app, Reliamq):
-        fail(f"'{attribute}' in module '{module_name}' is not a Reliamq, but of type {type(app).__name__}")
-    return app
+    with exiting_if_invalid():
+        return _import_app(target)
 
 
 def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
@@ -55,15 +69,22 @@ def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
 
     This also looks up the topics of its schedules, except for a server, which does so in its own event loop.
     """
-    app = load_app(target)
-    if (url := find_memory_broker(app)) is not None:
-        fail(
-            f"{url} is in the memory of one process, so this command cannot reach it; "
-            "use embedded:///file.db or a networked broker"
-        )
+    with exiting_if_invalid():
+        app = import_shared_app(target)
 
     if app.schedules and not is_server:
         anyio.run(Internals(app).prepare_query)
+    return app
+
+
+def import_shared_app(target: str) -> Reliamq:
+    """Do what `load_shared_app` does for a server, but raise `InvalidApplication` and print nothing."""
+    app = _import_app(target)
+    if (url := find_memory_broker(app)) is not None:
+        raise InvalidApplication(
+            f"{url} is in the memory of one process, so this command cannot reach it; "
+            "use embedded:///file.db or a networked broker"
+        )
     return app
 
 
@@ -78,11 +99,11 @@ def load_app_to_change(target: str) -> Reliamq:
 
 
 def find_memory_broker(app: Reliamq) -> str | None:
-    """Return the masked URL of a broker that processes cannot share. Exit with code 2 if the settings are invalid."""
+    """Return the masked URL of a broker that processes cannot share. Raises InvalidApplication for invalid settings."""
     try:
         backends = brokers_of(app.backend).backends()
     except ReliamqError as error:
-        fail(str(error))
+        raise InvalidApplication(str(error)) from None
 
     urls = (masked(backend.url) for backend in backends if not backend.capabilities.shared_between_processes)
     return next(urls, None)
@@ -129,13 +150,31 @@ def log_to_stderr(target: str, level: LogLevel | None, log_format: LogFormat | N
             logging.getLogger(name).setLevel(level.upper())
 
 
+def _import_app(target: str) -> Reliamq:
+    module_name, _, attribute = target.partition(":")
+    _check_target(target, module_name, attribute)
+
+    if "" not in sys.path:
+        sys.path.insert(0, "")  # the working directory
+    module = _import_module(module_name)
+
+    try:
+        app = attrgetter(attribute)(module)  # the attribute may be a dotted path
+    except AttributeError:
+        raise InvalidApplication(f"module '{module_name}' has no '{attribute}'") from None
+    if not isinstance(app, Reliamq):
+        kind = type(app).__name__
+        raise InvalidApplication(f"'{attribute}' in module '{module_name}' is not a Reliamq, but of type {kind}")
+    return app
+
+
 def _check_target(target: str, module_name: str, attribute: str) -> None:
-    """Exit with code 2 if `target` is not `MODULE:APP`, and suggest a correction if it looks like a file path."""
+    """Raise InvalidApplication unless `target` is `MODULE:APP`, with a correction if it looks like a file path."""
     module = module_name.removesuffix(".py").replace("\\", "/").strip("./").replace("/", ".")
     if not is_app_path(f"{module}:{attribute or 'app'}"):
-        fail(f"'{target}' is not MODULE:APP; write something like orders:app")
+        raise InvalidApplication(f"'{target}' is not MODULE:APP; write something like orders:app")
     if module != module_name or not attribute:
-        fail(f"'{target}' is not MODULE:APP; write {module}:{attribute or 'app'}")
+        raise InvalidApplication(f"'{target}' is not MODULE:APP; write {module}:{attribute or 'app'}")
 
 
 def _import_module(name: str) -> ModuleType:
@@ -144,11 +183,11 @@ def _import_module(name: str) -> ModuleType:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # an import runs arbitrary code, whose SystemExit must not end the command silently
-        if os.environ.get(TRACEBACK_VARIABLE):
-            traceback.print_exc()
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
-            fail(f"there is no module '{error.name}' in the working directory or the installed packages")
-        fail(f"module '{name}' cannot be imported: {_describe_import_error(error)}")
+            text = f"there is no module '{error.name}' in the working directory or the installed packages"
+        else:
+            text = f"module '{name}' cannot be imported: {_describe_import_error(error)}"
+        raise InvalidApplication(text) from error
 
 
 def _describe_import_error(error: BaseException) -> str:

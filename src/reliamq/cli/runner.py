@@ -7,7 +7,6 @@ its deliveries. The deliveries of a killed worker are redelivered when their lea
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -23,19 +22,19 @@ from typing import TypeVar
 import anyio
 from anyio.abc import TaskStatus
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
+from reliamq.cli.garbage_collection import end_startup
 from reliamq.cli.output.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
 from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import finish_unless_stopped
 
-__all__ = ["EXIT_TEMPFAIL", "Work", "report_periodically", "run_async", "serve"]
+__all__ = ["Work", "report_periodically", "run_async", "serve"]
 
 logger = logging.getLogger("reliamq.cli")
 T = TypeVar("T")
 Work = Callable[[anyio.Event], Awaitable[None]]
 
-EXIT_TEMPFAIL = 75  # EX_TEMPFAIL in sysexits.h
 REPORT_INTERVAL_SECONDS = 10.0
 
 
@@ -136,14 +135,11 @@ async def serve(
 
 
 async def _open_and_run(app: Reliamq, work: Work, shutdown: _Shutdown) -> None:
-    async with AsyncExitStack() as stack:
+    async with Internals(app).keeping_engines(), AsyncExitStack() as stack:
         if not await finish_unless_stopped(shutdown.stop, stack.enter_async_context(app)):
             return
 
-        # Imported code is never freed, and rescanning it in every collection takes a fifth of a busy relay's time
-        # (https://docs.python.org/3/library/gc.html#gc.freeze)
-        gc.collect()
-        gc.freeze()
+        end_startup()
         try:
             await work(shutdown.stop)
         finally:  # all deliveries are settled or released

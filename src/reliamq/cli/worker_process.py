@@ -19,13 +19,15 @@ import anyio
 import typer
 
 from reliamq.app import Internals, Reliamq
-from reliamq.cli.application import load_shared_app, log_to_stderr
+from reliamq.cli.application import exiting_if_invalid, import_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
-from reliamq.cli.output.terminal import EXIT_ERROR
+from reliamq.cli.garbage_collection import begin_startup, end_startup
+from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL
+from reliamq.cli.processes.gate import wait_at_gate
 from reliamq.cli.processes.reports import reporting_to
 from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, inherited_socket
 from reliamq.cli.processes.watchdog import ParentWatchdog
-from reliamq.cli.runner import EXIT_TEMPFAIL, Work, run_async, serve
+from reliamq.cli.runner import Work, run_async, serve
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
@@ -47,6 +49,7 @@ def main(
     topic: list[str] | None = None,
     relay: bool = False,
     listener: int | None = None,
+    gate: int | None = None,
 ) -> None:
     """Run the handlers until a signal stops them. Exit code 75: a server that the application needs is unavailable.
 
@@ -61,7 +64,9 @@ def main(
         topic: Run only the handlers of these topics.
         relay: Run the relay instead of the handlers.
         listener: The file descriptor of a socket, on which to serve the dashboard instead of running the handlers.
+        gate: The file descriptor on which to wait for the supervisor, after importing the application.
     """
+    begin_startup()
     dashboard_socket = None if listener is None else inherited_socket(listener)
     ParentWatchdog(supervisor or os.getppid(), kill_after=None if listener is None else DASHBOARD_STOP_SECONDS).start()
 
@@ -70,15 +75,16 @@ def main(
         with suppress(ValueError, OSError):  # each group needs about five connections per topic
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
-    if reports is not None:
-        os.set_inheritable(reports, False)
+    for descriptor in filter(None, (reports, gate)):
+        os.set_inheritable(descriptor, False)
 
-    app = load_shared_app(target, is_server=True)
+    app = _load(target, gate)
     log_to_stderr(target, log_level, log_format)
     if dashboard_socket is not None:
         from reliamq.cli.processes.ui_server import serve_dashboard  # it needs the extra
 
         check_dashboard(app.settings.ui, dashboard_socket.getsockname()[0])  # the settings may have changed
+        end_startup()
         code = serve_dashboard(app, dashboard_socket)
         exit_despite_threads(code)
         raise typer.Exit(code)
@@ -127,6 +133,15 @@ def main(
 
     exit_despite_threads(code)
     raise typer.Exit(code)
+
+
+def _load(target: str, gate: int | None) -> Reliamq:
+    with exiting_if_invalid():
+        try:
+            return import_shared_app(target)
+        finally:
+            if gate is not None and not wait_at_gate(gate):
+                raise typer.Exit(EXIT_ERROR)  # the supervisor has reported the cause
 
 
 async def _wait_until_not_live(app: Reliamq) -> str:

@@ -55,6 +55,10 @@ class MaintenanceRunner:
         """Describe the jobs whose last run has failed or timed out. Any thread may call this."""
         return sorted({problem for scheduled in self._scheduled.copy() if (problem := scheduled.problem)})
 
+    def keeping_engines(self) -> AbstractAsyncContextManager[object]:
+        """Keep the shared engines open during the block, once something has opened them."""
+        return self._engines.use()
+
     @asynccontextmanager
     async def sharing_connections(self) -> AsyncIterator[None]:
         """Keep the shared engines and broker clients open, and let the block read through those clients."""

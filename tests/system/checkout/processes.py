@@ -19,7 +19,7 @@ from pathlib import Path
 import anyio
 
 from reliamq import outbox
-from reliamq.cli.runner import EXIT_TEMPFAIL
+from reliamq.cli.output.terminal import EXIT_TEMPFAIL
 from tests.support.forked import EXIT_CODE_LOCK, PRELOADED, exit_code_of
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 

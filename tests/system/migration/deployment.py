@@ -17,7 +17,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from reliamq.cli.runner import EXIT_TEMPFAIL
+from reliamq.cli.output.terminal import EXIT_TEMPFAIL
 from tests import ROOT
 from tests.support.waiting import wait_until
 from tests.system.migration.brokers import DURABILITIES, Broker

@@ -13,6 +13,7 @@ import anyio
 from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target, UiPort
+from reliamq.cli.garbage_collection import begin_startup
 from reliamq.cli.output.errors import describe_transient_error
 from reliamq.cli.output.terminal import fail
 from reliamq.cli.processes.monitoring import start_monitoring
@@ -44,16 +45,21 @@ def relay(
 
     With --ui, the relay and the dashboard run in separate processes, which are supervised as by 'reliamq run'.
     """
-    app = load_shared_app(target, is_server=True)
-    Internals(app).set_relay_only()
-    log_to_stderr(target, log_level, log_format)
-    if app.settings.brokers and not app.topics:
-        fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")
+
+    def load_app() -> Reliamq:
+        app = load_shared_app(target, is_server=True)
+        Internals(app).set_relay_only()
+        log_to_stderr(target, log_level, log_format)
+        if app.settings.brokers and not app.topics:
+            fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")
+        return app
 
     if ui is not None:
         command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
-        supervise(app, command, workers=0, relay=True, ui=ui, metrics=metrics, health=health, health_file=health_file)
+        supervise(load_app, command, 0, relay=True, ui=ui, metrics=metrics, health=health, health_file=health_file)
 
+    begin_startup()
+    app = load_app()
     is_monitored = start_monitoring(partial(relay_health, app), metrics, health, health_file)
 
     async def serve_and_monitor() -> None:

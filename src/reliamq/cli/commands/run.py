@@ -54,22 +54,24 @@ def run(
     The first SIGTERM or Ctrl-C lets running handlers finish, the second cancels them, and the third kills the workers.
     """
     # Imported here, so that --help stays fast
-    from reliamq.cli.application import load_shared_app, log_to_stderr
     from reliamq.cli.processes.worker_pool import supervise, worker_command
 
-    # Report a broken application once, instead of once per worker
-    app = load_shared_app(target, is_server=not any(name.startswith("schedule.") for name in topics or ()))
-    log_to_stderr(target, log_level, log_format)
-    _check_selection(app, groups or [], topics or [])
-    if relay:
-        _check_relay(app)
+    def load_app() -> Reliamq:
+        from reliamq.cli.application import load_shared_app, log_to_stderr
+
+        app = load_shared_app(target, is_server=not any(name.startswith("schedule.") for name in topics or ()))
+        log_to_stderr(target, log_level, log_format)
+        _check_selection(app, groups or [], topics or [])
+        if relay:
+            _check_relay(app)
+        return app
 
     command = [
         *worker_command(target, log_level, log_format, collect_metrics=metrics is not None),
         *(f"--group={name}" for name in groups or ()),
         *(f"--topic={name}" for name in topics or ()),
     ]
-    supervise(app, command, workers, relay=relay, ui=ui, metrics=metrics, health=health, health_file=health_file)
+    supervise(load_app, command, workers, relay=relay, ui=ui, metrics=metrics, health=health, health_file=health_file)
 
 
 def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:

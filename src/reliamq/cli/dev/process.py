@@ -13,7 +13,7 @@ import anyio
 import typer
 
 from reliamq.app import Internals, Reliamq, databases_of
-from reliamq.cli.application import find_memory_broker, load_app, log_to_stderr
+from reliamq.cli.application import exiting_if_invalid, find_memory_broker, load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption
 from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_report
 from reliamq.cli.dev.history import run_with_history
@@ -106,7 +106,9 @@ def _load(target: str) -> Reliamq:
             raise typer.Exit(EXIT_REFUSED) from None
         raise
 
-    if (url := find_memory_broker(app)) is not None:
+    with exiting_if_invalid():
+        url = find_memory_broker(app)
+    if url is not None:
         fail(
             f"{url} keeps its messages in memory, so every reload would lose them; "
             "use embedded:///broker.db or a networked broker",

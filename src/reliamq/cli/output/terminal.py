@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 __all__ = [
     "EXIT_ERROR",
     "EXIT_INTERRUPTED",
+    "EXIT_TEMPFAIL",
     "TRACEBACK_VARIABLE",
     "confirm",
     "escape_controls",
@@ -35,6 +36,7 @@ __all__ = [
 
 EXIT_ERROR = 2
 """The exit code for invalid arguments, input or configuration, and for an unreachable server."""
+EXIT_TEMPFAIL = 75  # EX_TEMPFAIL in sysexits.h
 EXIT_INTERRUPTED = 130
 TRACEBACK_VARIABLE = "RELIAMQ_TRACEBACK"
 """The environment variable that enables full tracebacks."""

@@ -10,7 +10,6 @@ import logging
 import socket
 import socketserver
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
@@ -19,9 +18,10 @@ from typing import Any
 from reliamq.app import Reliamq
 from reliamq.cli import probe
 from reliamq.cli.output.terminal import fail
+from reliamq.cli.processes.reports import health_updates
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import ConfigurationError
-from reliamq.telemetry.health import HEARTBEAT_SECONDS, Health
+from reliamq.telemetry.health import Health
 from reliamq.telemetry.pages import Pages, answer, health_pages, metrics_pages
 
 __all__ = ["monitor_in_thread", "parse_address", "start_monitoring"]
@@ -131,8 +131,7 @@ def _start_server(address: Address, pages: Pages) -> None:
 
 
 def _start_health_file_writer(path: str, health: Callable[[], Health]) -> None:
-    def write() -> OSError | None:
-        current = health()
+    def write(current: Health) -> OSError | None:
         try:
             probe.write_health_file(path, current.not_live, current.not_ready, current.warnings)
         except OSError as error:
@@ -141,13 +140,12 @@ def _start_health_file_writer(path: str, health: Callable[[], Health]) -> None:
 
     def write_forever() -> None:
         previous_error = None
-        while True:
-            time.sleep(HEARTBEAT_SECONDS)
-            error = write()
+        for current in health_updates(health, ended=threading.Event()):
+            error = write(current)
             if error is not None and previous_error is None:
                 logger.error("%s cannot be written, so probes will fail: %s", path, error)
             previous_error = error
 
-    if (error := write()) is not None:
+    if (error := write(health())) is not None:
         fail(f"--health-file {path}: {error.strerror or error}")
     threading.Thread(target=write_forever, name="health file", daemon=True).start()

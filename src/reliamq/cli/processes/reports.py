@@ -16,10 +16,12 @@ from dataclasses import dataclass, field
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, Health
 from reliamq.telemetry.registry import Snapshot, metrics_registry
 
-__all__ = ["ReportCollector", "reporting_to"]
+__all__ = ["ReportCollector", "health_updates", "reporting_to"]
 
 STARTUP_TIMEOUT_SECONDS = 300.0
 """How long a starting worker may miss its reports, because an import or loading a model can block all threads."""
+READINESS_CHECKS = 10
+"""How often the health of a process that is not ready is checked between two reports."""
 
 
 @dataclass(slots=True)
@@ -105,9 +107,8 @@ def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None
     def send_reports() -> None:
         # A broken pipe means that the supervisor was killed, which stops this process too
         with suppress(BrokenPipeError), open(descriptor, "w", encoding="ascii", buffering=1) as pipe:
-            pipe.write(_encode_report(health()))
-            while not ended.wait(HEARTBEAT_SECONDS):
-                pipe.write(_encode_report(health()))
+            for current in health_updates(health, ended):
+                pipe.write(_encode_report(current))
             pipe.write(_encode_report(health()))
 
     thread = threading.Thread(target=send_reports, name="reports", daemon=True)
@@ -117,6 +118,19 @@ def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None
     finally:
         ended.set()
         thread.join(HEARTBEAT_SECONDS)
+
+
+def health_updates(health: Callable[[], Health], ended: threading.Event) -> Iterator[Health]:
+    """Yield the health every second until `ended` is set, and also as soon as the process has become ready."""
+    current = health()
+    while not ended.is_set():
+        yield current
+
+        is_waiting = bool(current.not_ready)
+        checks = READINESS_CHECKS if is_waiting else 1
+        for _ in range(checks):
+            if ended.wait(HEARTBEAT_SECONDS / checks) or not (current := health()).not_ready:
+                break
 
 
 def _encode_report(health: Health) -> str:

@@ -84,6 +84,12 @@ class SupervisedChild:
         self._signals_sent = len(ESCALATION) - 1
         self.stop(len(ESCALATION))
 
+    def kill_and_wait(self) -> None:
+        """Kill the process, if there is one, and wait for its exit."""
+        self.kill()
+        if self.process is not None:
+            self.process.wait()
+
     def replace(self) -> None:
         """Stop the process gracefully, and start the next one without a delay."""
         self._backoff.reset()
@@ -107,11 +113,13 @@ class Supervisor(ABC):
 
     def run(self) -> int:
         """Supervise until a signal or `_abort` has stopped all processes. Return the exit code."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-
+        self._handle_signals()
         self._supervise()
         return self._exit_code
+
+    def _handle_signals(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._on_signal)
 
     def _supervise(self) -> None:
         while True:

@@ -15,23 +15,26 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
-from typing import NoReturn
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, NoReturn
 
 import typer
 
-from reliamq.app import Reliamq
 from reliamq.cli.arguments import LogFormat, LogLevel
-from reliamq.cli.output.terminal import EXIT_ERROR
-from reliamq.cli.processes.monitoring import monitor_in_thread, parse_address, start_monitoring
+from reliamq.cli.garbage_collection import begin_startup, end_startup
+from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL
+from reliamq.cli.processes.gate import closed_gate
 from reliamq.cli.processes.reports import ReportCollector
 from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit, worker_program
 from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, listen
-from reliamq.cli.runner import EXIT_TEMPFAIL
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
+
+if TYPE_CHECKING:  # the workers start before this slow import
+    from reliamq.app import Reliamq
 
 __all__ = ["WorkerPool", "supervise", "worker_command"]
 
@@ -56,7 +59,7 @@ def worker_command(
 
 
 def supervise(
-    app: Reliamq,
+    load_app: Callable[[], Reliamq],
     command: list[str],
     workers: int,
     *,
@@ -66,18 +69,30 @@ def supervise(
     health: str | None,
     health_file: str | None,
 ) -> NoReturn:
-    """Open all ports, run a `WorkerPool`, and exit with its code. The options are those of `reliamq run`."""
-    collector = ReportCollector(app.health)
-    is_monitored = start_monitoring(collector.health, metrics, health, health_file)
+    """Open all ports, run a `WorkerPool`, and exit with its code. The options are those of `reliamq run`.
 
-    listener = None
-    if ui is not None:
-        host, port = parse_address("--ui", ui)
-        check_dashboard(app.settings.ui, host)
-        listener = listen(host, [port], "address for --ui")
+    `load_app` imports and checks the application, and sets up logging. The workers import it meanwhile.
+    """
+    begin_startup()
+    is_monitored = any(option is not None for option in (metrics, health, health_file))
+    collector = ReportCollector(lambda: app.health())  # it is loaded before the first probe
+    pool = WorkerPool(command, workers, collector if is_monitored else None, relay=relay)
 
-    with listener or nullcontext(), monitor_in_thread(app) if is_monitored else nullcontext():
-        pool = WorkerPool(command, workers, collector if is_monitored else None, relay=relay, listener=listener)
+    with ExitStack() as stack:
+        with pool.preloading():
+            from reliamq.cli.processes.monitoring import monitor_in_thread, parse_address, start_monitoring
+
+            app = load_app()
+            start_monitoring(collector.health, metrics, health, health_file)
+            if ui is not None:
+                host, port = parse_address("--ui", ui)
+                check_dashboard(app.settings.ui, host)
+                pool.add_dashboard(stack.enter_context(listen(host, [port], "address for --ui")))
+
+            end_startup()
+            if is_monitored:
+                stack.enter_context(monitor_in_thread(app))
+
         raise typer.Exit(pool.run())
 
 
@@ -89,7 +104,6 @@ class WorkerPool(Supervisor):
         workers: The number of workers.
         collector: Receives the workers' reports. Without it, they send none.
         relay: Whether to run a relay, which is supervised like a worker.
-        listener: The socket on which to serve the dashboard. Its failures never affect the other processes.
     """
 
     def __init__(
@@ -99,27 +113,57 @@ class WorkerPool(Supervisor):
         collector: ReportCollector | None = None,
         *,
         relay: bool = False,
-        listener: socket.socket | None = None,
     ) -> None:
+        self._command = command
         self._names = {SupervisedChild(command): f"worker {number + 1}" for number in range(workers)}
         if relay:
             self._names[SupervisedChild([*command, "--relay"])] = "relay"
-        if listener is not None:
-            self._names[SupervisedChild(command)] = DASHBOARD
 
         super().__init__(list(self._names))
-        self._listener = listener
+        self._listener: socket.socket | None = None
         self._collector = collector
         self._has_run_stably = False
         metrics_registry.increment(names.RESTARTS, number=0)
 
+    @contextmanager
+    def preloading(self) -> Iterator[None]:
+        """Start the processes, which only import the application during the block. They are killed if it fails."""
+        started: dict[SupervisedChild, int] = {}
+        with closed_gate(len(self._children)) as gate:
+            try:
+                for child in self._children:
+                    with suppress(OSError):  # `run` tries again, and reports the error
+                        started[child] = self._spawn(child, gate=gate)
+                yield
+                self._handle_signals()
+            except BaseException:
+                for child in started:
+                    child.kill_and_wait()
+                raise
+
+        for child, pid in started.items():
+            self._log_start(child, pid)
+
+    def add_dashboard(self, listener: socket.socket) -> None:
+        """Also serve the dashboard, on this socket. Its failures never affect the other processes."""
+        self._listener = listener
+        self._names[SupervisedChild(self._command)] = DASHBOARD
+        self._children = list(self._names)
+
     def _start(self, child: SupervisedChild) -> None:
+        self._log_start(child, self._spawn(child))
+
+    def _spawn(self, child: SupervisedChild, **descriptors: int) -> int:
         environment = {**os.environ, WORKER_NUMBER: str(self._children.index(child))}
         if self._listener is not None and self._names[child] == DASHBOARD:
-            pid = child.spawn(environment, {"listener": self._listener.fileno()})
-        else:
-            with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[child]) as pipe:
-                pid = child.spawn(environment, {} if pipe is None else {"reports": pipe})
+            return child.spawn(environment, {"listener": self._listener.fileno()})
+        if self._collector is None:
+            return child.spawn(environment, descriptors)
+
+        with self._collector.pipe_for(self._names[child]) as pipe:
+            return child.spawn(environment, {"reports": pipe, **descriptors})
+
+    def _log_start(self, child: SupervisedChild, pid: int) -> None:
         logger.info("%s %d started", self._role(child), pid)
 
     def _wait(self) -> None:
