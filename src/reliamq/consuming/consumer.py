@@ -190,11 +190,17 @@ class Consumer:
         self._suspend_without_database(in_flight)
         self._update_health(in_flight)
 
+    def update_readiness(self) -> bool:
+        """Update the waits that follow from the group's members, and return whether no wait fails readiness."""
+        if self._in_flight is not None:
+            self._pipeline.peers.update_waits(self._waits)
+            is_missing = self._membership is not None and not self._membership.joined
+            self._waits.update(Reason.NOT_IN_GROUP, applies=is_missing and self._waits.effect is Effect.NONE)
+            self._waits.remove(Reason.CONNECTING)
+        return self._waits.is_working
+
     def _update_health(self, in_flight: InFlightSet) -> None:
-        self._pipeline.peers.update_waits(self._waits)
-        is_missing = self._membership is not None and not self._membership.joined
-        self._waits.update(Reason.NOT_IN_GROUP, applies=is_missing and self._waits.effect is Effect.NONE)
-        self._waits.remove(Reason.CONNECTING)
+        self.update_readiness()
 
         health = self._observer.health
         health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)

@@ -13,6 +13,9 @@ from reliamq.telemetry.health import HEARTBEAT_SECONDS
 
 __all__ = ["RestartingConsumers"]
 
+STARTUP_SECONDS = 15.0
+STARTUP_POLL_SECONDS = 0.05
+
 
 class RestartingConsumers:
     """The consumers of one worker.
@@ -44,9 +47,18 @@ class RestartingConsumers:
             for topic, create, consumer in first:
                 tasks.start_soon(self._keep_running, topic, create, consumer)
 
+            await self._follow_startup([consumer for _, _, consumer in first])
             await self._stop.wait()
             for stop in self._running:
                 stop.set()
+
+    async def _follow_startup(self, consumers: list[Consumer]) -> None:
+        """Notice at once when the consumers are ready, instead of with the next beat."""
+        with anyio.move_on_after(STARTUP_SECONDS):
+            while consumers and not self._stop.is_set():
+                with anyio.move_on_after(STARTUP_POLL_SECONDS):
+                    await self._stop.wait()
+                consumers = [consumer for consumer in consumers if not consumer.update_readiness()]
 
     async def _beat(self) -> None:
         """One timer serves all consumers, so that a quiet one never wakes the event loop."""
