@@ -12,7 +12,7 @@ from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, permanent_errors, renamed
-from reliamq.database.schema.tables import OPTIONAL_COLUMN
+from reliamq.database.schema.shapes import OPTIONAL_COLUMN
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ProcessedId
 

@@ -36,6 +36,7 @@ from sqlalchemy import (
     Table,
     Text,
     UniqueConstraint,
+    func,
     insert,
     select,
     text,
@@ -56,6 +57,7 @@ from reliamq.database import (
     permanent_errors,
     renamed,
 )
+from reliamq.database.schema.tables import are_complete
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted, rfc3339
 from reliamq.spi.messages import CORRELATION_HEADER
@@ -81,6 +83,7 @@ __all__ = [
     "create_tables",
     "create_tables_async",
     "describe_missing_retention",
+    "is_created",
     "metadata",
     "outbox_tables",
 ]
@@ -399,6 +402,23 @@ def add_missing_leases(connection: Connection, tables: OutboxTables) -> None:
 def add_missing_key_locks(connection: Connection, tables: OutboxTables) -> None:
     """Ensure that the table of key locks, which only MySQL and MariaDB use, has all its rows."""
     _add_missing(connection, tables.key_lock.c.slot, KEY_LOCKS)
+
+
+def is_created(connection: Connection, settings: TableSettings, other_tables: Sequence[Table], *, keep: bool) -> bool:
+    """Return whether `create_tables` has nothing to do, and `other_tables` are complete too."""
+    tables = outbox_tables(settings)
+    row_counts = {tables.lease: BUCKETS}
+    if connection.dialect.name in MYSQL:
+        row_counts[tables.key_lock] = KEY_LOCKS
+    if keep:
+        row_counts[tables.replay] = 1
+
+    needed = [tables.message, *row_counts, *tables.optional, *([tables.sent] if keep else []), *other_tables]
+    if not are_complete(connection, needed, tables.lookup_indexes):
+        return False
+
+    counts = select(*(select(func.count()).select_from(table).scalar_subquery() for table in row_counts))
+    return list(connection.execute(counts).one()) == list(row_counts.values())
 
 
 def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:

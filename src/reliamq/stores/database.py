@@ -14,12 +14,15 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency, outbox
 from reliamq.database import open_engine, open_sync_engine
+from reliamq.database.access import connect_for_reading
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.database.pools import IdleTimer
 from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.database.sessions.engines import isolate_sessions
 from reliamq.database.sqlite.configuration import is_in_memory
+from reliamq.idempotency.tables import metadata_for
+from reliamq.outbox.table import is_created
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
@@ -181,6 +184,9 @@ class Database:
 async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables: Sequence[Table]) -> None:
     """Create the missing tables for the outbox, the inbox, leases and locks, and `extra_tables`."""
     await DatabaseMark(engine, settings).check()
+    if await _has_all_tables(engine, settings, extra_tables):
+        return
+
     await outbox.create_tables_async(engine, keep=bool(settings.outbox.keep), tables=settings.tables)
     await idempotency.create_tables_async(engine, tables=settings.tables)
 
@@ -193,3 +199,13 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables
             raise NotPermitted(error.url, error.right, remedy) from error
 
     await create_optional_tables(engine, [table for table in extra_tables if is_optional(table)])
+
+
+async def _has_all_tables(engine: AsyncEngine, settings: Settings, extra_tables: Sequence[Table]) -> bool:
+    """Check the usual case in a few queries, and without the lock under which processes would start one by one."""
+    tables = [*metadata_for(settings.tables).sorted_tables, *extra_tables]
+    try:
+        async with connect_for_reading(engine) as connection:
+            return await connection.run_sync(is_created, settings.tables, tables, keep=bool(settings.outbox.keep))
+    except NotPermitted:  # creating the tables reports it, unless the table is optional
+        return False

@@ -52,6 +52,7 @@ class SingleDatabase(Databases):
         from reliamq.stores.database import create_tables_in
 
         _reject_tenant(tenant)
+        await self.share_main_engine()
         await create_tables_in(await self.main_engine("a table"), self.settings, self._extra_tables)
 
     async def startup_engines(self) -> Sequence[AsyncEngine]:

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import Connection, Double, Index, Inspector, LargeBinary, MetaData, Table, UniqueConstraint, inspect
+from sqlalchemy import Connection, Double, Index, LargeBinary, MetaData, Table, inspect
 from sqlalchemy.dialects.mysql import LONGBLOB
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.schema import CreateSchema
 from sqlalchemy.sql.expression import FunctionElement
 
+from reliamq.database.schema.shapes import read_shapes
 from reliamq.spi import ConfigurationError
 
 __all__ = [
     "BY_BYTES",
     "LARGE_BINARY",
     "MYSQL",
-    "OPTIONAL_COLUMN",
     "absent_tables",
+    "are_complete",
     "create_alone",
     "create_missing_tables",
     "has_table",
@@ -29,8 +30,6 @@ __all__ = [
 
 MYSQL = {"mysql", "mariadb"}
 """SQLAlchemy's names for MySQL and MariaDB."""
-OPTIONAL_COLUMN = "reliamq_optional"
-"""The key in `Column.info` for a column that a new table gets, but an existing table may lack."""
 LARGE_BINARY = LargeBinary().with_variant(LONGBLOB(), *MYSQL)
 """The column type for message bodies."""
 BY_BYTES: dict[str, Any] = {
@@ -103,6 +102,15 @@ def absent_tables(connection: Connection, tables: Sequence[Table]) -> list[Table
     return [table for table in tables if table.name not in inspector.get_table_names(schema_of(table))]
 
 
+def are_complete(connection: Connection, tables: Sequence[Table], optional_indexes: Collection[Index]) -> bool:
+    """Return whether `create_missing_tables` would accept these tables as they are. This takes no lock."""
+    if connection.dialect.name != "postgresql" and absent_tables(connection, tables):
+        return False
+
+    shapes = read_shapes(connection, tables)
+    return all(table in shapes and not any(shapes[table].describe_missing(table, optional_indexes)) for table in tables)
+
+
 def create_missing_tables(
     connection: Connection,
     metadata: MetaData,
@@ -129,47 +137,10 @@ def create_missing_tables(
     # This checks the absent tables again, but `checkfirst=False` would also recreate existing enum types
     metadata.create_all(connection, [table for table in required if table not in existing])
 
-    inspector = inspect(connection)
-    missing = [
-        part
-        for table in existing
-        for part in _describe_missing(inspector, table, connection.schema_for_object(table), optional_indexes)
-    ]
+    shapes = read_shapes(connection, existing)
+    missing = [part for table in existing for part in shapes[table].describe_missing(table, optional_indexes)]
     if missing:
         raise ConfigurationError(
             f"the database lacks {' and '.join(missing)}, which this version of reliamq needs; add the missing parts "
             "with a migration (Alembic detects them from reliamq.metadata)"
         )
-
-
-def _describe_missing(
-    inspector: Inspector, table: Table, schema: str | None, optional_indexes: Collection[Index]
-) -> Iterator[str]:
-    """Yield a description of each column, key and index that the table in the database lacks."""
-    columns = {column["name"] for column in inspector.get_columns(table.name, schema)}
-    for column in table.columns:
-        if column.name not in columns and OPTIONAL_COLUMN not in column.info:
-            yield f"column {table.name}.{column.name}"
-
-    key = [column.name for column in table.primary_key]
-    if set(inspector.get_pk_constraint(table.name, schema)["constrained_columns"]) != set(key):
-        yield f"the primary key ({', '.join(key)}) of {table.name}"
-
-    required_indexes = table.indexes.difference(optional_indexes)
-    constraints = [constraint for constraint in table.constraints if isinstance(constraint, UniqueConstraint)]
-    indexes = inspector.get_indexes(table.name, schema) if required_indexes or constraints else []
-    indexed = {tuple(index["column_names"]) for index in indexes}
-    for required in required_indexes:
-        if (names := tuple(column.name for column in required.columns)) not in indexed:
-            yield f"an index of {table.name} on ({', '.join(names)})"
-
-    if not constraints:
-        return
-
-    unique = {tuple(index["column_names"]) for index in indexes if index["unique"]}
-    unique |= {tuple(existing["column_names"]) for existing in inspector.get_unique_constraints(table.name, schema)}
-    for constraint in constraints:
-        names = tuple(column.name for column in constraint.columns)
-        # A constraint on fewer columns, as older schemas have, is stricter and therefore sufficient
-        if not any(set(names).issuperset(existing) for existing in unique):
-            yield f"a unique constraint of {table.name} on ({', '.join(names)})"
