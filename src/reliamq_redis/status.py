@@ -64,6 +64,7 @@ class RedisStatus:
             found = await map_pipelined(
                 lambda pair: self._group(*pair, dead_letters, is_exact),
                 [(spec, group.name) for spec in topics for group in spec.groups],
+                reads_entries=True,
             )
         except (*CLIENT_ERRORS, ValueError, KeyError) as error:
             raise translate_error(self._settings, "reading the status", error) from error

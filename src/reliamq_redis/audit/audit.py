@@ -58,7 +58,7 @@ async def audit(servers: Servers, settings: RedisSettings, topics: Sequence[Topi
 
 
 async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-    inspector = Inspector(servers, settings)
+    inspector = Inspector(servers)
     addresses = await servers.primaries()
     durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
     audit = Audit(durability, **fix_placeholders(settings, format_address(addresses[0])))
@@ -80,7 +80,7 @@ async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequenc
         await audit_topic(own, inspector, settings, spec)
         return own.findings
 
-    for findings in await map_pipelined(check_topic, topics):
+    for findings in await map_pipelined(check_topic, topics, reads_entries=True):
         audit.findings += findings
     await audit_keys(audit, inspector, "dead letters", {DEAD_LETTER_INDEX: "zset"})
     await audit_keys(audit, inspector, "metadata", {METADATA: "hash"})

@@ -2,39 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
 from redis.exceptions import AskError, ClusterDownError, ResponseError, TryAgainError
 
 from reliamq.spi import BrokerUnavailable
-from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import may_have_moved
 from reliamq_redis.wire.servers import Address, Servers
 
 __all__ = ["Inspector"]
 
-MAX_CONCURRENT_REQUESTS = 8
-
 
 class Inspector:
-    """Sends read-only commands to individual servers, with a timeout and limited concurrency."""
+    """Sends read-only commands to individual servers. Concurrent commands share round trips."""
 
-    def __init__(self, servers: Servers, settings: RedisSettings) -> None:
+    def __init__(self, servers: Servers) -> None:
         self._servers = servers
-        self._timeout = settings.request_timeout_seconds
-        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
-    async def execute(self, address: Address, *command: Any, **options: Any) -> Any:
-        """Run a command on one server, with redis-py's parsing `options`. Raises one of `CLIENT_ERRORS` on failure."""
-        client: Any = self._servers.client(address)  # execute_command has no annotations
-        async with self._semaphore, asyncio.timeout(self._timeout):
-            return await client.execute_command(*command, **options)
+    async def execute(self, address: Address, *command: Any) -> Any:
+        """Run a command on one server, and parse its reply. Raises one of `CLIENT_ERRORS` on failure."""
+        return await self._servers.submit(address, *command, parse=True)
 
-    async def query_server(self, address: Address, *command: Any, **options: Any) -> Any:
+    async def query_server(self, address: Address, *command: Any) -> Any:
         """Like `execute`, but return None if the server rejects the command, unless the topology has changed."""
-        return await self._unless_rejected(self.execute(address, *command, **options))
+        return await self._unless_rejected(self.execute(address, *command))
 
     async def _unless_rejected(self, request: Awaitable[Any]) -> Any:
         try:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from reliamq.runtime.tasks import gather_all
 from reliamq_redis.audit.inspector import Inspector
 from reliamq_redis.audit.rules import COVERED_BY_WAITAOF, WAITS_FOR_ALL
 from reliamq_redis.settings import RedisSettings
@@ -88,19 +89,15 @@ class ServerInfo:
 
 async def inspect_server(inspector: Inspector, address: Address) -> ServerInfo:
     """Query one server. Raises one of `CLIENT_ERRORS` if it is unreachable."""
-    info = await inspector.query_server(address, "INFO")
-
     # "COMMAND INFO" as one argument bypasses redis-py's parser, which fails on the reply for an unknown command
     names = ("WAIT", "WAITAOF")
-    reply = await inspector.query_server(address, "COMMAND INFO", *names)
+    commands = [("INFO",), ("COMMAND INFO", *names), *(("CONFIG GET", setting) for setting in SETTINGS)]
+    info, reply, *values = await gather_all(inspector.query_server(address, *command) for command in commands)
+
     supported = (
         None if reply is None else frozenset(name for name, details in zip(names, reply, strict=True) if details)
     )
-
-    config: dict[str, str] = {}
-    for setting in SETTINGS:
-        config |= await inspector.query_server(address, "CONFIG GET", setting) or {}
-
+    config = {setting: value for found in filter(None, values) for setting, value in found.items()}
     is_hosted = not config and await inspector.is_disabled(address, "CONFIG GET", SETTINGS[0])
     return ServerInfo(address, info or {}, config, supported, is_hosted)
 

@@ -48,10 +48,10 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
     if states[keys.config] == "wrong type":
         return
 
-    reply = await inspector.query_key(keys.config, "HGETALL", keys.config)
-    names = (
-        await inspector.query_key(keys.groups, "SMEMBERS", keys.groups) if states[keys.groups] != "wrong type" else ()
-    )
+    reads = {"HGETALL": keys.config, "SMEMBERS": keys.groups}
+    reply, names = await gather_all(inspector.query_key(key, command, key) for command, key in reads.items())
+    if states[keys.groups] == "wrong type":
+        names = ()
     if reply is None or names is None:
         problem = "its stored configuration could not be read"
         audit.unseen(subject, "topic", "not reported", PERMISSION_FIX.format_map(audit.words), problem=problem)
@@ -81,8 +81,8 @@ async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Ma
     """
 
     async def inspect(key: str) -> tuple[int | None, bytes | None]:
-        ttl = await inspector.query_key(key, "PTTL", key)
-        return ttl, b"none" if ttl == KEY_MISSING else await inspector.query_key(key, "TYPE", key)
+        ttl, kind = await gather_all(inspector.query_key(key, command, key) for command in ("PTTL", "TYPE"))
+        return ttl, b"none" if ttl == KEY_MISSING else kind
 
     found = dict(zip(types, await gather_all(inspect(key) for key in types), strict=True))
     permission_fix = PERMISSION_FIX.format_map(audit.words)

@@ -25,7 +25,7 @@ async def audit_sentinels(audit: Audit, settings: RedisSettings, primary: Addres
     """Check each Sentinel, and return every replica of `primary` that any of them knows of."""
     sentinel_settings = settings.for_sentinels()
     servers = Servers(sentinel_settings)
-    inspector = Inspector(servers, sentinel_settings)
+    inspector = Inspector(servers)
     values: dict[str, dict[str, object]] = {}
     replicas: set[Address] = set()
 

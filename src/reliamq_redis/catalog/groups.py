@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -109,13 +110,11 @@ async def read_own_groups(servers: Servers, topic: str, config: TopicConfig) -> 
 
 async def _find(servers: Servers, name: str, external_topics: Collection[str]) -> list[_Topic]:
     """Return reliamq's own topic and the external topic of this name, as far as they exist."""
-    found = []
-    if config := await read_config(servers, name):
-        found.append(await _read_own(servers, name, config))
+    own, external = await gather_all(read_config(servers, each) for each in (name, external_config_name(name)))
 
-    config = await read_config(servers, external_config_name(name))
-    if config or name in external_topics:  # otherwise, the key of that name is not reliamq's to read
-        found.append(await _read_external(servers, name, config or TopicConfig.from_spec(TopicSpec(name), 1)))
+    found = [await _read_own(servers, name, own)] if own else []
+    if external or name in external_topics:  # otherwise, the key of that name is not reliamq's to read
+        found.append(await _read_external(servers, name, external or TopicConfig.from_spec(TopicSpec(name), 1)))
     return found
 
 
@@ -123,8 +122,8 @@ async def _read_own(servers: Servers, name: str, config: TopicConfig) -> _Topic:
     topic = _Topic(name, config, is_external=False, groups=set(await read_declared_groups(servers, name)))
 
     # In a Cluster, the shard with the declaration may have been restored to a time before a group existed
-    for number in range(config.partition_count):
-        on_stream = await read_stream_groups(servers, stream_of(name, number))
+    streams = [stream_of(name, number) for number in range(config.partition_count)]
+    for number, on_stream in enumerate(await gather_all(read_stream_groups(servers, stream) for stream in streams)):
         for group in on_stream.keys() - topic.groups:
             if await _read_state(servers, PartitionKeys(name, number, group)):
                 topic.groups.add(group)

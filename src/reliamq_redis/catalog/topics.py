@@ -125,8 +125,8 @@ def check_partition_count(topic: str, count: int) -> None:
 
 async def declare_topic(servers: Servers, topic: str, config: TopicConfig, groups: Sequence[str]) -> TopicConfig:
     """Store a topic's configuration and group names unless they exist, and return the effective configuration."""
-    found = await read_config(servers, topic)
-    if found is not None and await read_declared_groups(servers, topic) >= set(groups):
+    found, declared = await asyncio.gather(read_config(servers, topic), read_declared_groups(servers, topic))
+    if found is not None and declared >= set(groups):
         return found
 
     keys = TopicKeys(topic)
@@ -149,8 +149,8 @@ async def restore_topic(servers: Servers, topic: str, config: TopicConfig, group
 
 async def create_groups(servers: Servers, topic: str, partition_count: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
-    for partition_number in range(partition_count):
-        await create_stream_groups(servers, stream_of(topic, partition_number), groups)
+    streams = [stream_of(topic, number) for number in range(partition_count)]
+    await gather_all(create_stream_groups(servers, stream, groups) for stream in streams)
 
 
 async def create_stream_groups(servers: Servers, stream: str, groups: Sequence[GroupSpec]) -> None:

@@ -63,7 +63,7 @@ class ExternalMembership(Membership):
             return
 
         group = PartitionKeys(self._topic, 0, self._group, is_external=True).consumer_group
-        stream = await read_stream(Inspector(servers, self._settings), self._topic)
+        stream = await read_stream(Inspector(servers), self._topic)
         if stream is not None and group in stream.groups and unread_entries(stream, group) == rules.REMOVED:
             logger.error("%s: the stream's owner removed entries before the group read them: they are lost", self.label)
             self._next_check = time.monotonic() + LOSS_LOG_INTERVAL_SECONDS

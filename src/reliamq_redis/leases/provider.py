@@ -87,7 +87,7 @@ class RedisLeases:
         audit = Audit(self._durability, **fix_placeholders(self._settings))
         try:
             primaries = await servers.primaries()
-            await audit_servers(audit, Inspector(servers, self._settings), self._settings, primaries, kind=SERVER_KIND)
+            await audit_servers(audit, Inspector(servers), self._settings, primaries, kind=SERVER_KIND)
         except CLIENT_ERRORS as error:
             raise translate_error(self._settings, "auditing the lease servers", error) from error
 

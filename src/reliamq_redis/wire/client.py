@@ -37,6 +37,7 @@ def make_client(
     secret = settings.password
     options: dict[str, Any] = {
         "client_name": "reliamq",
+        "driver_info": None,  # CLIENT SETINFO would cost each connection a round trip
         "db": settings.database,
         "socket_connect_timeout": settings.request_timeout_seconds,
         "socket_timeout": None,  # each request has its own timeout

@@ -22,7 +22,8 @@ __all__ = ["RequestQueue", "map_pipelined"]
 
 PROGRESS_SECONDS = 0.1
 """Each reply restarts the timeout of its batch, but not more often than this."""
-CONCURRENT_CALLS = 16
+CONCURRENT_CALLS = 128
+CONCURRENT_LARGE_CALLS = 16
 """Enough to share round trips, but few enough that replies with whole entries take little memory."""
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -145,6 +146,8 @@ def _fail(request: _Request, error: Exception) -> None:
         request.reply.set_exception(error)
 
 
-async def map_pipelined(function: Callable[[Item], Awaitable[Result]], items: Collection[Item]) -> list[Result]:
+async def map_pipelined(
+    function: Callable[[Item], Awaitable[Result]], items: Collection[Item], *, reads_entries: bool = False
+) -> list[Result]:
     """Call a function on several items at a time, so that their commands share round trips. An error ends the rest."""
-    return await map_in_chunks(function, list(items), CONCURRENT_CALLS)
+    return await map_in_chunks(function, list(items), CONCURRENT_LARGE_CALLS if reads_entries else CONCURRENT_CALLS)
