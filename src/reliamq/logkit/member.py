@@ -20,6 +20,7 @@ from reliamq.logkit.contract import END_OF_LOG, Log, Note
 from reliamq.logkit.ownership import Ownership
 from reliamq.logkit.settings import LogSettings
 from reliamq.logkit.ticker import Ticker
+from reliamq.parts._revocation import is_drained, is_revoked, revoke_surplus
 from reliamq.parts.closing import CLOSE_SECONDS
 from reliamq.parts.presence import Presence
 from reliamq.runtime.tasks import background_tasks, end_tasks, run_shielded
@@ -36,10 +37,6 @@ REBALANCE_POLL_SECONDS = 0.05
 """The minimum interval between heartbeats while partitions are being reassigned."""
 SAFE_TIMEOUT_FRACTION = 0.7
 """For this fraction of its timeout after a heartbeat, no other consumer can have acquired a consumer's partitions."""
-REVOKE_WAIT_SECONDS = 2.0
-"""How long a partition that is being revoked pauses and waits for its handlers, before it resumes delivering."""
-REVOKE_RETRY_SECONDS = 12.0
-"""The interval between attempts to revoke a busy partition."""
 
 Members = dict[str, dict[str, Any]]
 
@@ -90,7 +87,6 @@ class Member(Presence):
         self._confirmed_until = 0.0
         self._clock_offset = 0.0
         self._renewed_at = -float("inf")
-        self._surplus_since = 0.0
         self._may_swap_at = 0.0
 
     @property
@@ -220,23 +216,13 @@ class Member(Presence):
         return now // period != self._renewed_at // period  # all quiet consumers renew in the same heartbeat
 
     async def _revoke(self, surplus: int) -> None:
-        """Pause `surplus` partitions, and release each as soon as it has no unsettled deliveries."""
-        if surplus <= 0 and not self._surplus_since:
+        """Revoke `surplus` partitions, and release each as soon as it has drained."""
+        partitions = self.ownership.partitions.values()
+        if surplus <= 0 and not any(map(is_revoked, partitions)):
             return
 
-        now = time.monotonic()
-        self._surplus_since = (self._surplus_since or now) if surplus > 0 else 0.0
-        is_waiting = (now - self._surplus_since) % REVOKE_RETRY_SECONDS < REVOKE_WAIT_SECONDS
-
-        partitions = sorted(
-            self.ownership.partitions.values(), key=lambda partition: (partition.handed > 0, not partition.retiring)
-        )
-        for index, partition in enumerate(partitions):
-            partition.retiring = index < surplus and (is_waiting or not partition.handed)
-
-        await self.ownership.release(
-            [partition for partition in partitions if partition.retiring and not partition.handed]
-        )
+        revoked = revoke_surplus(partitions, surplus)
+        await self.ownership.release([partition for partition in revoked if is_drained(partition)])
         self.changed.set()
 
     async def _leave(self) -> None:

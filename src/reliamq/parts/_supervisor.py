@@ -29,7 +29,7 @@ class RevocablePartition(Share[Any], Protocol):
     """One attempt to own a partition. Its `str` names it in the log."""
 
     def retire(self) -> None:
-        """Set `retiring`, and start releasing the partition."""
+        """Start releasing the partition. `retiring` is set once it delivers no more messages."""
 
 
 P = TypeVar("P", bound=RevocablePartition)

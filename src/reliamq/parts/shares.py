@@ -17,6 +17,7 @@ from datetime import UTC, datetime, timedelta
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
+from reliamq.parts._revocation import is_paused, is_revoked
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
@@ -166,7 +167,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
             return
 
         for partition in self._shares.values():
-            if not partition.retiring and (window := partition.window) is not None:
+            if not partition.retiring and (window := partition.window) is not None and not is_paused(window):
                 yield partition, window
 
     def _take(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
@@ -175,10 +176,14 @@ class ShareSubscription(ABC, Generic[S, Content]):
         if partitions:
             self._rotation = (self._rotation + 1) % len(partitions)
 
+        # A busy consumer lets its revoked partitions drain, one after another
+        partitions = partitions[self._rotation :] + partitions[: self._rotation]
+        partitions.sort(key=lambda opened: opened[0].number if is_revoked(opened[1]) else -1)
+
         now = time.monotonic()
         room = Room[Content](limit, max_bytes, now + self._lease, self._delivery_numbers)
         deliveries: list[Delivery] = []
-        for partition, window in partitions[self._rotation :] + partitions[: self._rotation]:
+        for partition, window in partitions:
             window.take(room, now=now)
             deliveries += self._deliveries(partition, room.taken[len(deliveries) :])
         return deliveries
@@ -219,14 +224,20 @@ class ShareSubscription(ABC, Generic[S, Content]):
         return False
 
     def may_start(self, delivery: Delivery) -> bool:
-        """Return whether this consumer still owns the delivery, and its partition is not being revoked.
+        """Return whether this consumer still owns the delivery, and its partition is not being drained.
 
         If so, the handler counts as started.
         """
         held = self._find(receipt_of(delivery))
-        if held is None or held[0].retiring or not self._presence.is_sure:
+        if held is None or not self._presence.is_sure:
             return False
-        held[2].started = True
+
+        partition, window, entry = held
+        if partition.retiring or is_paused(window, entry.key):
+            return False
+
+        entry.started = True
+        entry._started_at = time.monotonic()  # a handler that waits for a slot asks again, so it is no long job
         return True
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:

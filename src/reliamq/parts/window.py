@@ -45,6 +45,7 @@ class Entry(Generic[Content]):
 
     __slots__ = (
         "_key",
+        "_started_at",
         "apart",
         "begun",
         "content",
@@ -68,6 +69,7 @@ class Entry(Generic[Content]):
         self.crashes = 0
         self.hand = 0
         self.started = False
+        self._started_at = 0.0
         self.begun = False
         self.apart = False
         self.redelivered = False
@@ -147,6 +149,7 @@ class Window(Generic[Content]):
         self._kept = 0
         self._kept_bytes = 0
         self._account: Account | None = None  # if a subclass sets one, it follows `_kept_bytes`
+        self._revoked_at: float | None = None  # see `reliamq.parts._revocation`
         self.version = 0
 
     # --- hooks for subclasses --------------------------------------------------------------------------------------

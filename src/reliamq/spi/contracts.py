@@ -156,8 +156,8 @@ class Subscription(Protocol):
         reliamq calls this before each handler, so it must be fast and must not contact the broker. If it returns False,
         reliamq releases the delivery immediately. It asks again while the handler waits for a connection or a thread.
 
-        During a rebalance, a backend returns False for all messages of a partition that is being revoked. It waits as
-        long as it can for the handlers that have already started (C3).
+        During a rebalance, a backend returns False for the messages of a partition that it is about to release. It
+        waits as long as it can for the handlers that have already started (C3).
         """
         ...
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from reliamq.parts._revocation import cancel_revocation
 from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
@@ -176,6 +177,10 @@ class Membership(PartitionSupervisor[StreamPartition]):
         if self._assigned_for != (self._member, members, partition_count):
             self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
             self._assigned_for = self._member, members, partition_count
+            for number in self._assigned & self.partitions.keys():
+                if (window := self.partitions[number].window) is not None:
+                    cancel_revocation(window)
+                    self.changed.set()
 
         self._assign(self._assigned, partial(self._new_partition, client), self._hold)
 

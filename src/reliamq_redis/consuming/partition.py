@@ -10,11 +10,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from redis.exceptions import ResponseError
 
+from reliamq.parts._revocation import is_drained, is_revoked, revoke
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
@@ -45,8 +46,6 @@ __all__ = ["REQUEST_FAILED", "PartitionState", "StreamPartition"]
 
 logger = logging.getLogger("reliamq.redis")
 
-RELEASE_TIMEOUT_SECONDS = 2.0
-"""How long a rebalance waits for the consumer to release deliveries whose handlers have not started."""
 RETRY_SECONDS = 0.1
 """The delay before acquiring a partition that another consumer still owns, or repeating a failed fetch."""
 MAX_POLL_SECONDS = 5.0
@@ -92,7 +91,7 @@ class StreamPartition:
         retry_log: Logs requests that fail and are retried. All partitions of a consumer use the same one.
 
     Attributes:
-        retiring: Whether the partition is being revoked. No more messages are delivered or started then.
+        retiring: Whether the partition is being released. No more messages are delivered or started then.
         settled: Set whenever a delivery is settled.
     """
 
@@ -122,7 +121,7 @@ class StreamPartition:
         self._retry_log = retry_log
 
         self._write_lock = asyncio.Lock()
-        self._ended = asyncio.Event()  # the partition is being revoked, or was lost
+        self._ended = asyncio.Event()  # the partition is being released, or was lost
         self._window: StreamWindow | None = None
         self._wakeup: Wakeup | None = None  # of the latest wait for an entry
         self._expects_entries = True
@@ -198,7 +197,12 @@ class StreamPartition:
             logger.error("%s: %s; ask the stream's owner which entries were lost", self._lease.label, evidence)
 
     def retire(self) -> None:
-        """Stop delivering messages, so that the partition can be reassigned."""
+        """Revoke the partition, and release it as soon as it has drained or the worker has stopped."""
+        if self._window is not None and not self._presence.stopping:
+            revoke(self._window)
+            if not is_drained(self._window):  # `write` checks again
+                return
+
         if not self.retiring:
             self.retiring = True
             self._end()
@@ -219,7 +223,7 @@ class StreamPartition:
     # --- fetch loop ------------------------------------------------------------------------------------------------
 
     async def _consume(self, window: StreamWindow) -> None:
-        """Fetch entries and renew the lease until the partition is revoked.
+        """Fetch entries and renew the lease until the partition is to be released.
 
         Transient errors are retried for as long as the lease is valid.
         """
@@ -459,6 +463,9 @@ class StreamPartition:
             if window is None:
                 raise PartitionLost(f"{self._lease.label} is no longer owned by this consumer")
 
+            if is_revoked(window):
+                self.retire()
+
             changes = window.changes()
             if not changes and not renew:
                 return
@@ -473,20 +480,6 @@ class StreamPartition:
                 raise
 
     async def _release(self, window: StreamWindow) -> None:
-        """Wait for running handlers, store the last changes, and release the lease."""
-        await self._wait_for_handlers(window)
+        """Store the last changes, and release the lease."""
         window.release_all()  # their handlers have not started, and may_start prevents it from now on
         await self.write(renew=True, release=True)
-
-    async def _wait_for_handlers(self, window: StreamWindow) -> None:
-        """Keep renewing the lease of a revoked partition until its running handlers have finished."""
-        began = time.monotonic()
-        while window.handed and not self._presence.stopping:
-            left = began + RELEASE_TIMEOUT_SECONDS - time.monotonic()
-            if left <= 0 and not window.started:
-                return
-
-            self.settled.clear()
-            await wait_for_event(self.settled, min(max(left, 0.1), self._lease.seconds / 3))
-            with suppress(*CLIENT_ERRORS, BrokerUnavailable):  # the final write raises if the error persists
-                await self.write(renew=True)
