@@ -35,6 +35,11 @@ def mean(values: Sequence[float] | None) -> str:
     return rounded(statistics.geometric_mean(values)) if values else "–"
 
 
+def ratio(value: float | None, base: float | None) -> str:
+    """Return the rounded quotient, or a dash if either was not measured."""
+    return rounded(value / base) if value is not None and base else "–"
+
+
 def count(values: Sequence[float] | None) -> str:
     return f"{statistics.median(values):,.0f}" if values else "–"
 

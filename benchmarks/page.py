@@ -13,6 +13,7 @@ from pathlib import Path
 from tests import ROOT
 
 from benchmarks import plot, readme
+from benchmarks.deploy.section import DEPLOYS
 from benchmarks.figures import spread
 from benchmarks.job.broker_section import COMPARISON
 from benchmarks.job.sections import MAIN_JOB, PICTURE, PRODUCTION
@@ -75,6 +76,7 @@ SECTIONS = (
     MAIN_JOB,
     PRODUCTION,
     Section("## uvloop, metrics and traces", "switches", _switches, has_rounds=True),
+    DEPLOYS,
     *scale.SECTIONS,
     Section("## An hour of steady load", "steady", steady_load),
 )

@@ -51,7 +51,11 @@ _IDLE = {
     for broker in ("redis", "kafka", "rabbitmq", "postgresql")
 }
 _SYSTEM = {
-    f"system-{broker}": Part("benchmarks.scale.system:measure", 3000, arguments=(broker,))
+    f"system-{broker}": Part("benchmarks.scale.system:measure", 6000, arguments=(broker,))
+    for broker in ("redis", "kafka", "rabbitmq")
+}
+_DEPLOY = {
+    f"deploy-{broker}": Part("benchmarks.deploy.measurements:measure", 2400, arguments=(broker,))
     for broker in ("redis", "kafka", "rabbitmq")
 }
 _SCALE = {
@@ -66,14 +70,16 @@ PARTS = {
     "job": Part("benchmarks.job.comparison:measure_postgresql", 2400),
     "production": Part("benchmarks.production:measure", 480),
     "switches": Part("benchmarks.switches:measure", 240, "redis"),
+    **_DEPLOY,
     **_SCALE,
     "steady": Part("benchmarks.steady.load:measure", 6000),
 }
 """Each has its own basis of comparison, so it can be measured and published separately."""
 
 GROUPS = {
-    "all": [*_COMPARISON, "job", "production", "switches", *_SCALE],
+    "all": [*_COMPARISON, "job", "production", "switches", *_DEPLOY, *_SCALE],
     "comparison": list(_COMPARISON),
+    "deploy": list(_DEPLOY),
     "scale": list(_SCALE),
     "idle": list(_IDLE),
     "system": list(_SYSTEM),

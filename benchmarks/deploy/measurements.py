@@ -24,14 +24,16 @@ RESTART = "Restart until ready, s"
 STEADY_LATENCIES = "Latency before the deploy, ms"
 LATENCIES = "Latency in the deploy, ms"
 LOGGED_PROBLEMS = "Warnings and errors"
+ROUND_TRIPS = "Sequential round trips"
 DATABASE_ROUND_TRIPS = "Sequential round trips to the database"
 BROKER_ROUND_TRIPS = "Sequential round trips to the broker"
+DATABASE_REQUESTS = "Requests to the database"
 BROKER_REQUESTS = "Requests to the broker"
 BROKER_CONNECTIONS = "Connections to the broker"
 
 WORKERS = 2
 CLIENTS = 16
-ROUND_TRIP_SECONDS = 0.05
+ROUND_TRIP_SECONDS = 0.1
 READY_POLL_SECONDS = 0.05
 START_TIMEOUT_SECONDS = 300.0
 
@@ -116,15 +118,16 @@ def count_round_trips(cluster: Cluster, server: PostgresqlServer, size: Size, na
 
         for proxy in proxies.all:
             proxy.delay(ROUND_TRIP_SECONDS / 2)
-        database_before = copy(proxies.database)
-        broker_before = copy(proxies.broker)
+        clocks = (proxies.total, proxies.database, proxies.broker)
+        before = [copy(clock) for clock in clocks]
         _start_until_ready(deployment)
-        database = proxies.database - database_before
-        broker = proxies.broker - broker_before
+        total, database, broker = (clock - earlier for clock, earlier in zip(clocks, before, strict=True))
 
     counts = {
+        ROUND_TRIPS: total.sequential,
         DATABASE_ROUND_TRIPS: database.sequential,
         BROKER_ROUND_TRIPS: broker.sequential,
+        DATABASE_REQUESTS: database.requests,
         BROKER_REQUESTS: broker.requests,
         BROKER_CONNECTIONS: broker.connections,
     }

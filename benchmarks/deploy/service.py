@@ -23,6 +23,7 @@ class Proxies:
     """The proxies between a deployment and its servers, and their counts."""
 
     all: list[CountingProxy]
+    total: RoundTrips
     database: RoundTrips
     broker: RoundTrips
 
@@ -64,9 +65,9 @@ def proxied(
         else:
             routes = {cluster.ports[cluster.primary].proxied: cluster.ports[cluster.primary].plain}
 
-        proxies = Proxies([], RoundTrips(), RoundTrips())
-        proxies.all.append(CountingProxy(database_port, server.port, proxies.database))
-        proxies.all.extend(CountingProxy(*route, proxies.broker) for route in routes.items())
+        proxies = Proxies([], RoundTrips(), RoundTrips(), RoundTrips())
+        proxies.all.append(CountingProxy(database_port, server.port, proxies.total, proxies.database))
+        proxies.all.extend(CountingProxy(*route, proxies.total, proxies.broker) for route in routes.items())
         for proxy in proxies.all:
             stack.enter_context(proxy)
 

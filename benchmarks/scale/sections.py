@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from tests.system.scale import scenario
 from tests.system.scale.database import MAX_CONNECTIONS, SLOW_SECONDS
 
-from benchmarks.figures import MIN_ROUNDS, Figures, rounded, spread
+from benchmarks.figures import MIN_ROUNDS, OURS, Figures, spread
 from benchmarks.job.workload import IDLE_TOPICS, QUIET_SECONDS, THROUGHPUT, TOTAL_CPU
-from benchmarks.markdown import bullets, count, median, paragraph, percentiles, table
+from benchmarks.markdown import bullets, count, median, paragraph, percentiles, ratio, table
 from benchmarks.parts import BROKERS
 from benchmarks.results import Results
 from benchmarks.scale import fairness, idle, neighbors, system
@@ -22,11 +22,17 @@ TITLES = BROKERS | {"postgresql": "PostgreSQL"}
 def _phase_cells(figures: Figures, phase: str) -> Iterator[str]:
     for metric in (system.REQUESTS, system.FAILED_REQUESTS, system.WRONG_EFFECTS, system.PEAK_CONNECTIONS):
         yield count(figures.get(f"{metric}: {phase}"))
-    for metric in (system.RESPONSE_TIMES, system.LATENCIES):
-        yield " / ".join(percentiles(figures, f"{metric}: {phase}"))
+    yield " / ".join(percentiles(figures, f"{system.RESPONSE_TIMES}: {phase}"))
+    yield " / ".join(percentiles(figures, f"{system.LATENCIES}: {phase}", (50, 99, 100)))
 
     shares = figures.get(f"{system.SHARES}: {phase}")
     yield f"{min(shares):.2f}–{max(shares):.2f}" if shares else "–"
+
+
+def _restart_cells(figures: Figures) -> Iterator[str]:
+    labels = (f"{system.LATENCIES}: {scenario.RESTART}", system.RELEASED_LATENCIES)
+    yield " / ".join(percentiles(figures, system.RELEASED_LATENCIES, (50, 99, 100)))
+    yield ratio(*(figures.percentile(label, 99) for label in labels))
 
 
 def _system(results: Results) -> Iterator[str]:
@@ -37,7 +43,7 @@ def _system(results: Results) -> Iterator[str]:
         for phase in (scenario.STEADY, scenario.BACKLOG, scenario.RESTART, scenario.RESTARTED)
     ]
     counts = ("Requests", "Failed", "Lost, duplicated or reordered", "Peak connections")
-    times = ("Response p50 / p99, ms", "Latency p50 / p99, ms")
+    times = ("Response p50 / p99, ms", "Latency p50 / p99 / longest, ms")
 
     yield paragraph(f"""
         {size.web_processes} FastAPI processes with their embedded relays and {size.workers} workers share one
@@ -54,6 +60,13 @@ def _system(results: Results) -> Iterator[str]:
         one more web process starts. The latency includes the wait in the backlog.""",
         f"""**The rolling restart** replaces one worker and {size.web_processes // size.workers} web processes at a
         time. The old ones stop when the new ones are ready.""",
+    )
+    yield paragraph(
+        f"The {RELEASED} runs the same scenario afterwards. These are its latencies in the rolling restart."
+    )
+    yield table(
+        ("Broker", f"{RELEASED.capitalize()}: p50 / p99 / longest, ms", f"{OURS}'s p99 ÷ {RELEASED}"),
+        [(TITLES[broker], *_restart_cells(results[f"system-{broker}"].figures)) for broker in size.topics],
     )
 
 
@@ -82,8 +95,8 @@ def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator
         yield count(values) if metric in (idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS) else median(values)
 
         if metric == metrics[0]:
-            (released,) = figures.get(f"{metric}: {RELEASED}", [0])
-            yield rounded(values[0] / released) if values and released else "–"
+            (released,) = figures.get(f"{metric}: {RELEASED}", [None])
+            yield ratio(values[0] if values else None, released)
 
 
 def _idle_table(results: Results, *metrics: str, with_peers: bool) -> str:

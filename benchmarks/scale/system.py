@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from tests.support.run import supervised_run
-from tests.system.scale.scenario import REAL, SMALL, run_scenario
+from tests.system.scale.scenario import REAL, RESTART, SMALL, run_scenario
 
 from benchmarks.figures import Figures
+from benchmarks.scale.versions import RELEASED, VERSIONS, released_version
 
 REQUESTS = "requests"
 FAILED_REQUESTS = "failed requests"
@@ -14,14 +15,17 @@ LATENCIES = "latencies, ms"
 PEAK_CONNECTIONS = "peak connections"
 SHARES = "effects of a worker ÷ the mean"
 WRONG_EFFECTS = "wrong effects"
+RELEASED_LATENCIES = f"{LATENCIES}: {RESTART}, {RELEASED}"
 
 
 def measure(broker: str, quick: bool) -> Figures:
+    size = SMALL if quick else REAL
     with supervised_run():
-        report = run_scenario(broker, SMALL if quick else REAL)
-    print(report, flush=True)
+        report = run_scenario(broker, size)
+        released = run_scenario(broker, size, version=VERSIONS[RELEASED])
 
-    figures = Figures(violations=report.violations())
+    figures = Figures(violations=report.violations(), versions=released_version())
+    figures.samples[RELEASED_LATENCIES] = [phase.latencies for phase in released.phases if phase.name == RESTART]
     wrong = {number for numbers in report.wrong_effects.values() for number in numbers}
     for phase in report.phases:
         values = {
@@ -33,7 +37,7 @@ def measure(broker: str, quick: bool) -> Figures:
         }
         samples = {
             RESPONSE_TIMES: [request.milliseconds for request in phase.requests],
-            LATENCIES: [effect.milliseconds for effect in phase.effects if effect.milliseconds is not None],
+            LATENCIES: phase.latencies,
         }
         figures |= {f"{metric}: {phase.name}": measured for metric, measured in values.items()}
         figures.samples |= {f"{metric}: {phase.name}": [measured] for metric, measured in samples.items()}

@@ -35,39 +35,45 @@ class RoundTrips:
 
 @dataclass
 class _Connection:
-    clock: int = 0
-    """The position in the chain of the latest request that has reached the server."""
+    positions: list[int]
+    """For each clock, the position in the chain of the latest request that has reached the server."""
 
 
 _connection: ContextVar[_Connection] = ContextVar("connection")
 
 
 class CountingProxy(Proxy):
-    """Adds to `counts`. Its only fault is `delay`, under which several chunks can be in transit."""
+    """Advances the `clocks`. Its only fault is `delay`, under which several chunks can be in transit."""
 
-    def __init__(self, listen: int, target: int, counts: RoundTrips) -> None:
+    def __init__(self, listen: int, target: int, *clocks: RoundTrips) -> None:
         super().__init__(listen, target)
-        self._counts = counts
+        self._clocks = clocks
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._counts.connections += 1
-        _connection.set(_Connection())
+        for clock in self._clocks:
+            clock.connections += 1
+        _connection.set(_Connection([0] * len(self._clocks)))
         await super()._serve(reader, writer)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
         connection = _connection.get()
 
-        def deliver(chunk: bytes, clock: int) -> None:
+        def deliver(chunk: bytes, positions: list[int]) -> None:
             if direction == "up":
-                connection.clock = clock
+                connection.positions = positions
             else:
-                self._counts.sequential = max(self._counts.sequential, clock)
+                for clock, position in zip(self._clocks, positions, strict=True):
+                    clock.sequential = max(clock.sequential, position)
             if not writer.is_closing():
                 writer.write(chunk)
 
         with suppress(OSError):
             while chunk := await reader.read(CHUNK):
-                self._counts.requests += direction == "up"
-                clock = self._counts.sequential + 1 if direction == "up" else connection.clock
-                self._loop.call_later(self._delay, deliver, chunk, clock)
+                positions = self._count_request() if direction == "up" else connection.positions
+                self._loop.call_later(self._delay, deliver, chunk, positions)
         await asyncio.sleep(self._delay)  # the last chunks are still in transit
+
+    def _count_request(self) -> list[int]:
+        for clock in self._clocks:
+            clock.requests += 1
+        return [clock.sequential + 1 for clock in self._clocks]

@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 
 import pytest
 from benchmarks import page, readme, summary
+from benchmarks.deploy import measurements as deploy
 from benchmarks.figures import Figures, estimate
 from benchmarks.job import workload
 from benchmarks.job.broker_section import COMPARISON
@@ -152,6 +153,23 @@ def test_an_idle_service_is_compared_with_the_last_release(tmp_path: Path) -> No
     store(tmp_path, "idle-kafka", Figures({f"{idle.CPU}: reliamq": [3], f"{idle.CPU}: last release": [20]}))
 
     assert cells_after(publish(tmp_path, "idle"), "Kafka", "reliamq")[:2] == ["3.00", "0.15"]
+
+
+def test_a_deploy_is_compared_with_the_last_release(tmp_path: Path) -> None:
+    figures = Figures()
+    for name, restarts, latencies, round_trips in (
+        ("reliamq", [4, 5, 9], [10.0] * 199 + [300], 100),
+        ("last release", [20, 25, 30], [10.0] * 100 + [200] * 100, 400),
+    ):
+        figures |= {f"{deploy.RESTART}: {name}": restarts, f"{deploy.ROUND_TRIPS}: {name}": [round_trips]}
+        figures.samples[f"{deploy.LATENCIES}: {name}"] = [latencies]
+    store(tmp_path, "deploy-kafka", figures)
+
+    times, _, round_trips = publish(tmp_path, "deploy").partition(deploy.ROUND_TRIPS)
+
+    assert cells_after(times, "Kafka", "reliamq")[:5] == ["5.00", "0.20", "– / –", "10.0 / 10.0 / 300", "0.050"]
+    assert cells_after(round_trips, "Kafka", "reliamq")[:2] == ["100", "0.25"]
+    assert cells_after(times, "Redis", "reliamq")[:2] == ["–", "–"]
 
 
 def test_a_violation_is_reported_beside_the_figures(tmp_path: Path) -> None:

@@ -75,6 +75,15 @@ class History:
                 pauses += [later - earlier for earlier, later in pairwise(times)]
         return max(pauses)
 
+    def longest_wait(self, since):
+        """Return the longest time from a message, sent since a moment and without a delay, to its first effect."""
+        waits = []
+        for stream in (stream for stream in STREAMS if not stream.timed):
+            handled_at = {effect.number: effect.at for effect in reversed(self.effects[stream.name])}
+            sent = [entry for entry in self.produced[stream.name] if entry.at >= since and entry.number in handled_at]
+            waits += [handled_at[entry.number] - entry.at for entry in sent]
+        return max(waits, default=0.0)
+
 
 def read_history(deployment):
     # Each effect and each recorded commit is read before the table that must contain its order.

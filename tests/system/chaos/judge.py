@@ -72,6 +72,7 @@ class Judge:
             self._fail(f"{len(phantoms)} effects belong to orders that were never durably committed")
 
     def check_liveness(self, history, healed_at):
+        self._result.longest_wait_seconds = round(history.longest_wait(self._began_at), 1)
         if idle := history.idle_since(healed_at):
             self._fail(f"stalled after healing: {', '.join(idle)}")
         else:

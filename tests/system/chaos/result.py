@@ -22,6 +22,7 @@ class Result:
         repeated: Effects of the lease handler that happened more than once, which its guarantee allows.
         resume_seconds: From the end of the fault until every key of every stream had an effect again.
         pause_seconds: The longest pause of a key during the fault, if the healthy part should have continued.
+        longest_wait_seconds: The longest time from a message to its effect, including the fault.
         paused_until_healed: Whether that pause ended only with the fault.
         unready_seconds: From the start of the fault until the affected processes failed /readyz.
         log_lines_per_minute: Of the noisiest process, in its noisiest minute.
@@ -48,6 +49,7 @@ class Result:
     out_of_order: int = 0
     resume_seconds: float | None = None
     pause_seconds: float | None = None
+    longest_wait_seconds: float | None = None
     paused_until_healed: bool = False
     unready_seconds: float | None = None
     readiness_true: bool = True
@@ -64,7 +66,12 @@ class Result:
 
     def summary(self):
         verdict = "FAILED" if self.failures else "ok" if self.meets_target else "ok, but slow"
-        times = {"resumed": self.resume_seconds, "paused": self.pause_seconds, "unready": self.unready_seconds}
+        times = {
+            "resumed": self.resume_seconds,
+            "paused": self.pause_seconds,
+            "longest wait": self.longest_wait_seconds,
+            "unready": self.unready_seconds,
+        }
         figures = [
             *([f"{self.orders} orders, at least {self.slowest_rate}/s"] if self.orders else []),
             f"lost {self.lost}",

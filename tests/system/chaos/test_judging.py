@@ -94,6 +94,17 @@ def test_reconciliation_must_list_exactly_the_messages_without_an_effect():
     assert not differences(Report(0, frozenset({("accounting", "b")})), lost)
 
 
+def test_the_longest_wait_ends_with_the_first_effect_and_leaves_out_delayed_messages():
+    sent = [Entry("1", "a", 1, at=1), Entry("2", "a", 2, at=10), Entry("3", "a", 3, at=11)]
+    handled = [Entry("1", "a", 1, at=9), Entry("2", "a", 2, at=14), Entry("2", "a", 2, at=50)]
+    late = [Entry("2", "a", 2, at=90)]
+    produced = defaultdict(list, {"lease": sent, "delayed-outbox": sent})
+    facts = history(produced=produced, effects=defaultdict(list, {"lease": handled, "delayed-outbox": late}))
+
+    assert facts.longest_wait(0) == 8
+    assert facts.longest_wait(10) == 4
+
+
 def test_one_stalled_key_determines_the_pause():
     effects = defaultdict(list)
     for stream, key in SEQUENCES:

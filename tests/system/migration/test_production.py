@@ -38,6 +38,7 @@ def test_a_move_with_a_backlog(
     deployment.note(f"{len(order_times)} orders, at least {rate} a second")
 
     record_testsuite_property("slowest_rate", rate)
+    record_testsuite_property("longest_wait_seconds", books.longest_delay(started_at, ended_at))
     record_testsuite_property("orders", len(order_times))
     for name, violation in {"lost": "lost", "duplicated": "doubled", "out_of_order": "reordered"}.items():
         record_testsuite_property(name, len(books.violations().get(violation, ())))

@@ -90,4 +90,6 @@ def _describe(result):
         counts = [f"{figures[name]:,} {name}" for name in TEST_COUNTS if figures.get(name)]
     if figures.get("reported_lost"):
         counts.append(f"{figures['reported_lost']} direct publishes lost")
+    if (seconds := figures.get("longest_wait_seconds")) is not None:
+        counts.append(f"longest wait {seconds:.1f} s")
     return [outcome, result.load, ", ".join(counts), f"{result.seconds / 60:.1f}"]

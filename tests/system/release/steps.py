@@ -42,7 +42,8 @@ class Cell(Step):
 
     def read_figures(self, folder):
         result = parse_result((folder / self.broker / self.fault / "result.json").read_text())
-        names = ("slowest_rate", "orders", "lost", "duplicated", "out_of_order", "reported_lost", "pause_seconds")
+        counts = ("orders", "lost", "duplicated", "out_of_order", "reported_lost")
+        names = (*counts, "slowest_rate", "pause_seconds", "longest_wait_seconds")
         return {name: getattr(result, name) for name in names} if result.orders else {}
 
 

@@ -119,6 +119,12 @@ def test_a_burst_does_not_make_up_for_a_stall():
     assert slowest_rate(steady[1:], 0, 90) == 49.9
 
 
+def test_the_report_has_the_longest_wait():
+    result = StepResult("scale-redis", "a", figures={"passed": 1, "longest_wait_seconds": 2.54}, failure=None)
+
+    assert "| 1 passed, longest wait 2.5 s |" in report({"scale-redis": result})
+
+
 def test_the_contributor_guide_describes_every_step():
     _, _, section = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("## Releases")
 

@@ -38,6 +38,11 @@ class Phase:
         return [request.failure for request in self.requests if request.failure]
 
     @property
+    def latencies(self) -> list[float]:
+        """The milliseconds from the commit of each event to that of its effect."""
+        return [effect.milliseconds for effect in self.effects if effect.milliseconds is not None]
+
+    @property
     def shares(self) -> dict[str, float]:
         return checker.shares(self.balanced_workers, self.effects)
 
@@ -74,8 +79,9 @@ class Report:
 
     def __str__(self) -> str:
         work = [
-            f"{phase.name}, effects: {format_counts(Counter(effect.worker for effect in phase.effects))}"
+            f"{phase.name}: the longest wait was {max(phase.latencies):.0f} ms; "
+            f"effects: {format_counts(Counter(effect.worker for effect in phase.effects))}"
             for phase in self.phases
-            if phase.effects
+            if phase.latencies
         ]
         return "\n".join([*self.violations(), *work, self.description])

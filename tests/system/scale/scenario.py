@@ -188,10 +188,11 @@ class Scenario:
         wrong_effects = checker.wrong_effects(self._traffic.accepted(), effects)
         report = Report(self._phases, wrong_effects, self._deployment.describe())
         self._log(f"result:\n{report}")
+        sys.stderr.write(f"{report}\n")
         return report
 
 
-def run_scenario(name: str, size: Size) -> Report:
+def run_scenario(name: str, size: Size, *, version: str = "today") -> Report:
     """Run the scenario on new servers: PostgreSQL, and a single node of a broker. Redis also has a replica.
 
     Raises:
@@ -201,7 +202,7 @@ def run_scenario(name: str, size: Size) -> Report:
     with (
         run_broker(name) as broker,
         database_server() as server,
-        deployed(name, server, size.topics[name], broker.url, broker.durability) as deployment,
+        deployed(name, server, size.topics[name], broker.url, broker.durability, version=version) as deployment,
     ):
         if name == "rabbitmq":
             _prioritize(broker)

@@ -8,7 +8,7 @@ import pytest
 from tests.system.migration.brokers import run_broker
 from tests.system.scale.database import database_server
 from tests.system.scale.deployment import deployed
-from tests.system.scale.scenario import REAL, run_scenario
+from tests.system.scale.scenario import BACKLOG, REAL, run_scenario
 from tests.system.scale.traffic import Traffic
 
 pytestmark = [pytest.mark.full("scale"), pytest.mark.xdist_group("scale"), pytest.mark.timeout(3000)]
@@ -19,9 +19,12 @@ BUSY_CONNECTIONS = 15
 
 
 @pytest.mark.parametrize("name", REAL.topics)
-def test_steady_traffic_a_backlog_and_a_rolling_restart(name: str) -> None:
+def test_steady_traffic_a_backlog_and_a_rolling_restart(name: str, record_testsuite_property) -> None:
     report = run_scenario(name, REAL)
 
+    # The messages of the backlog wait for slow handlers on purpose
+    waits = [wait for phase in report.phases if phase.name != BACKLOG for wait in phase.latencies]
+    record_testsuite_property("longest_wait_seconds", max(waits) / 1000)
     if any(report.violations()):
         pytest.fail(str(report), pytrace=False)
 
