@@ -17,6 +17,7 @@ from reliamq.deployment.state.startup import StateStartup
 from reliamq.maintenance import Job
 from reliamq.monitoring.health import APPLICATION_LABEL
 from reliamq.parts._acceptance import log_finding
+from reliamq.runtime.tasks import gather_all
 from reliamq.runtime.waits import Reason
 from reliamq.settings.audit import audit_variables
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -174,8 +175,9 @@ class EntryPoint:
     @asynccontextmanager
     async def declaring(self, name: str | None, backend: Backend) -> AsyncIterator[None]:
         """Surround each attempt to declare the topics of a broker, which has no name if it is the only one."""
-        await self.features.environment.verifier.check_broker(backend)
-        await self.features.environment.verifier.check_database_if_up()  # its recorded groups are declared too
+        verifier = self.features.environment.verifier
+        # The database is checked because its recorded groups are declared too
+        await gather_all([verifier.check_broker(backend), verifier.check_database_if_up()])
         async with self.state.declaring(name or DEFAULT_BROKER):
             yield
 

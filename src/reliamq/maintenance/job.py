@@ -10,7 +10,10 @@ from typing import TypeAlias
 
 from reliamq.stores import Databases
 
-__all__ = ["Job", "JobFunction", "JobRun"]
+__all__ = ["AFTER_STARTUP_SECONDS", "Job", "JobFunction", "JobRun"]
+
+AFTER_STARTUP_SECONDS = 5.0
+"""The initial delay of a costly job, which would otherwise compete with the first messages for its connections."""
 
 
 @dataclass(slots=True)

@@ -12,7 +12,8 @@ from math import inf
 from sqlalchemy import ColumnElement, case, select, text, update
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import READING, now_seconds
+from reliamq.database import now_seconds
+from reliamq.database.access import connect_without_transaction
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.table import BUCKETS, OutboxTables
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -41,7 +42,6 @@ class ClockSteps:
 
     def __init__(self, engine: AsyncEngine, tables: OutboxTables) -> None:
         self._engine = engine
-        self._reading = engine.execution_options(**{READING: True})
         self._open_reader = reader_of(engine)
         self._tables = tables
         self._checked_at = -inf
@@ -80,7 +80,7 @@ class ClockSteps:
             (leases.c.until, is_long_lease, lease_end),
             (rows.c.available_at, is_long_retry, retry_end),
         ):
-            async with self._reading.connect() as connection:  # no write lock in the usual case
+            async with connect_without_transaction(self._engine) as connection:  # no write lock in the usual case
                 if await connection.scalar(select(column).where(is_long).limit(1)) is None:
                     continue
 

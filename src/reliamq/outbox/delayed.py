@@ -20,8 +20,8 @@ from sqlalchemy import ColumnElement, Executable, Insert, Row, Select, case, fun
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
-from reliamq.database.access import read_committed
+from reliamq.database import MYSQL, has_table, now_seconds, permanent_errors
+from reliamq.database.access import connect_without_transaction, read_committed
 from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS, unindexed
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
@@ -71,7 +71,6 @@ class LaterRows:
     def __init__(self, engine: AsyncEngine, tables: TableSettings, *, has_own_locks: bool = False) -> None:
         engine = read_committed(engine)
         self._engine = engine
-        self._reading = engine.execution_options(**{READING: True})
         self._open_reader = reader_of(engine)
 
         self._target = target_for(tables, has_own_locks)
@@ -117,7 +116,7 @@ class LaterRows:
 
     async def _read(self, query: Executable) -> Sequence[Any]:
         """Return the rows of a query, or no rows if the table is missing or the user lacks permission to read it."""
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             try:
                 with permanent_errors(self._engine.url):
                     self._table_exists = self._table_exists or await connection.run_sync(has_table, self._table)

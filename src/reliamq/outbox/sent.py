@@ -21,6 +21,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
+from reliamq.database.access import connect_without_transaction
 from reliamq.database.safeguards.planner import unindexed, use_indexes
 from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.positions import Removal, by_position, position_filters
@@ -63,7 +64,7 @@ class SentRows:
         """Raise ConfigurationError if the database lacks a table or a row that retention needs."""
         if self._checked:
             return
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             if missing := await connection.run_sync(describe_missing_retention, self._tables):
                 raise ConfigurationError(
                     f"outbox.keep is set, but the database has no {' and no '.join(missing)}; start the application "

@@ -175,8 +175,7 @@ class SqlOutboxStore:
             async with self._engine.begin() as connection:
                 for probe in _permission_probes(self._tables):
                     await connection.execute(probe.where(false()))
-            async with self._engine.connect() as connection:  # producers avoid an outbox without these rows
-                await self._check_leases(connection)
+                await self._check_leases(connection)  # producers avoid an outbox without these rows
         self._permissions_checked = True
 
     async def _claim(
@@ -215,7 +214,7 @@ class SqlOutboxStore:
                 return rows
 
         if lease.lacks_rows:
-            async with self._relaying.connect() as repairing:
+            async with self._relaying.begin() as repairing:
                 await self._check_leases(repairing)
         return None
 
@@ -237,7 +236,8 @@ class SqlOutboxStore:
             if rows:
                 return rows
             if not buckets:
-                await self._check_leases(connection)
+                async with connection.begin():
+                    await self._check_leases(connection)
                 return None
 
             await connection.execution_options(**{READING: True})
@@ -258,10 +258,9 @@ class SqlOutboxStore:
     async def _check_leases(self, connection: AsyncConnection) -> None:
         """Recreate missing rows in the lease table, which needs a row for each bucket."""
         # Without them nothing is sent, for example after a test has truncated all tables
-        async with connection.begin():
-            if (await connection.scalar(select(func.count()).select_from(self._tables.lease)) or 0) < BUCKETS:
-                logger.warning("rows are missing from %s; recreating them", self._tables.lease.name)
-                await connection.run_sync(add_missing_leases, self._tables)
+        if (await connection.scalar(select(func.count()).select_from(self._tables.lease)) or 0) < BUCKETS:
+            logger.warning("rows are missing from %s; recreating them", self._tables.lease.name)
+            await connection.run_sync(add_missing_leases, self._tables)
 
     async def _first_rows(
         self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]

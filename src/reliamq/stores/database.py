@@ -205,7 +205,7 @@ async def _has_all_tables(engine: AsyncEngine, settings: Settings, extra_tables:
     """Check the usual case in a few queries, and without the lock under which processes would start one by one."""
     tables = [*metadata_for(settings.tables).sorted_tables, *extra_tables]
     try:
-        async with connect_for_reading(engine) as connection:
+        async with connect_for_reading(engine, autocommit=True) as connection:
             return await connection.run_sync(is_created, settings.tables, tables, keep=bool(settings.outbox.keep))
     except NotPermitted:  # creating the tables reports it, unless the table is optional
         return False

@@ -35,7 +35,7 @@ class HistoryTable:
     @asynccontextmanager
     async def _reading(self, *complete: Table) -> AsyncIterator[AsyncConnection]:
         """Yield a connection for queries. Then raise RestoreInProgress if a `complete` table may have lacked rows."""
-        async with connect_for_reading(self._engine) as connection:
+        async with connect_for_reading(self._engine, autocommit=not complete) as connection:
             yield connection
             await connection.run_sync(require_restored, *complete)
 

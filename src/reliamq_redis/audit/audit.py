@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from reliamq.parts.rules import Audit, Resources, Rule
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import gather_all, gather_results
 from reliamq.spi import Durability, Finding, Severity, TopicSpec
 from reliamq_redis.audit.external import audit_external
 from reliamq_redis.audit.hosted import HIDDEN_SETTINGS_FIX, applicable_rules, for_hosted_servers, statements_of
@@ -82,8 +82,8 @@ async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequenc
 
     for findings in await map_pipelined(check_topic, topics, reads_entries=True):
         audit.findings += findings
-    await audit_keys(audit, inspector, "dead letters", {DEAD_LETTER_INDEX: "zset"})
-    await audit_keys(audit, inspector, "metadata", {METADATA: "hash"})
+    shared_keys = {"dead letters": {DEAD_LETTER_INDEX: "zset"}, "metadata": {METADATA: "hash"}}
+    await gather_all(audit_keys(audit, inspector, subject, types) for subject, types in shared_keys.items())
 
     if durability is Durability.REPLICATED and not settings.durable_replies:
         audit.check([CLIENT], {"this client": {"replicas": settings.replicas}})

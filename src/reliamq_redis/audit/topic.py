@@ -7,7 +7,7 @@ missing than the group has read, some of them were unread.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from shlex import quote
 from typing import Any
@@ -44,12 +44,14 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
     """Check a topic and its groups. Raises one of `CLIENT_ERRORS` if a request fails."""
     subject = f"topic {spec.name}"
     keys = TopicKeys(spec.name)
-    states = await audit_keys(audit, inspector, subject, {keys.config: "hash", keys.groups: "set"})
+    reads: list[Awaitable[Any]] = [
+        audit_keys(audit, inspector, subject, {keys.config: "hash", keys.groups: "set"}),
+        inspector.query_key(keys.config, "HGETALL", keys.config),
+        inspector.query_key(keys.groups, "SMEMBERS", keys.groups),
+    ]
+    states, reply, names = await gather_all(reads)
     if states[keys.config] == "wrong type":
         return
-
-    reads = {"HGETALL": keys.config, "SMEMBERS": keys.groups}
-    reply, names = await gather_all(inspector.query_key(key, command, key) for command, key in reads.items())
     if states[keys.groups] == "wrong type":
         names = ()
     if reply is None or names is None:
@@ -69,8 +71,14 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
 
     audit.findings += compare_config(spec.name, config, TopicConfig.from_spec(spec, settings.lanes))
     audit.findings += compare_partitions(settings, spec, config.partition_count)
-    await _audit_stream_count(audit, inspector, spec.name, config.partition_count)
-    await _audit_groups(audit, inspector, spec, config.partition_count, frozenset(name.decode() for name in names))
+    count = config.partition_count
+    declared = frozenset(name.decode() for name in names)
+    await gather_all(
+        [
+            _audit_stream_count(audit, inspector, spec.name, count),
+            _audit_groups(audit, inspector, spec, count, declared),
+        ]
+    )
 
 
 async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Mapping[str, str]) -> Mapping[str, str]:

@@ -27,6 +27,12 @@ from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
 RESTARTING = "could not reach the broker, the database or the schema registry; restarting"
+WAITING_FOR_BOTH_IMPORTS = """
+import time
+Path(f"{os.getpid()}.importing").touch()
+while len(list(Path().glob("*.importing"))) < 2:
+    time.sleep(0.05)
+"""
 
 
 @contextmanager
@@ -94,6 +100,29 @@ def test_a_killed_worker_is_restarted_and_its_messages_are_handled(run: Run, fol
         os.kill(first, signal.SIGKILL)
         wait_until(lambda: set(handled(folder)) == set(range(2000)))
         wait_until(lambda: "was killed by signal 9" in log_of(folder))
+
+
+def test_the_supervisor_and_its_worker_import_the_application_at_the_same_time(folder: Path) -> None:
+    """Each import ends only after the other one has begun."""
+    with (folder / "orders.py").open("a") as file:
+        file.write(WAITING_FOR_BOTH_IMPORTS)
+
+    with running_worker(folder):
+        wait_until(lambda: "consuming from" in log_of(folder))
+
+    assert len(list(folder.glob("*.importing"))) == 2
+
+
+@pytest.mark.full
+def test_a_failed_import_is_reported_once_and_leaves_no_process(run: Run, folder: Path) -> None:
+    with (folder / "orders.py").open("a") as file:
+        file.write(f"{WAITING_FOR_BOTH_IMPORTS}raise ValueError('no such model')\n")
+
+    result = run("run", "orders:app")
+
+    assert result.returncode == 2
+    assert result.stderr.count("no such model") == 1
+    assert [psutil.pid_exists(int(path.stem)) for path in folder.glob("*.importing")] == [False, False]
 
 
 @pytest.mark.full

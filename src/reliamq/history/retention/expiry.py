@@ -21,6 +21,7 @@ from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
 from reliamq.history.tracking.tracker import PAGE, Tracker, open_tracker
 from reliamq.maintenance import Job, JobRun
+from reliamq.maintenance.job import AFTER_STARTUP_SECONDS
 from reliamq.outbox.admission import may_expire_rows
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
@@ -45,7 +46,8 @@ MIN_DOUBT_SECONDS = 3600.0
 def expiry_job(context: HistoryContext) -> Job:
     """Return the job that deletes the expired sent rows of every outbox."""
     expiry = _Expiry(context)
-    return Job("sent-row-expiry", expiry.run_pass, every=expiry.interval, timeout=600)
+    delay = min(expiry.interval, AFTER_STARTUP_SECONDS)
+    return Job("sent-row-expiry", expiry.run_pass, every=expiry.interval, initial_delay=delay, timeout=600)
 
 
 @dataclass(slots=True)

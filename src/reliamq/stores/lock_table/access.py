@@ -10,7 +10,7 @@ from sqlalchemy import Executable, insert
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, lacks_table
+from reliamq.database import lacks_table
 from reliamq.database.schema.restores import RestoreInProgress, require_restored
 from reliamq.database.urls import shown
 from reliamq.idempotency.tables import lock, placed
@@ -29,7 +29,6 @@ class LockTable:
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
         self._engine = engine
-        self._reading = engine.execution_options(**{READING: True})
         self._table = placed(lock, tables)
 
     async def _transact(self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:

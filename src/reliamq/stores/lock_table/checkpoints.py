@@ -49,7 +49,7 @@ class DatabaseCheckpoints(LockTable):
         self._broker_url = broker_url
 
     async def read(self, groups: Sequence[GroupKey]) -> DatabaseState:
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
             return await self._read(connection, groups, locks=False)
 
     async def reserve(
@@ -92,7 +92,7 @@ class DatabaseCheckpoints(LockTable):
 
     async def read_outbox_id(self) -> int | None:
         """Return the result of `outbox_id` without writing, or None if it has never been called."""
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
             stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
         return stored
 
@@ -107,14 +107,14 @@ class DatabaseCheckpoints(LockTable):
     async def noticed_losses(self) -> Mapping[Literal["database", "broker"], float]:
         """Return the Unix time at which a loss was last noticed, for each kind of server that has had one."""
         query = select(self._table).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
             rows = (await connection.execute(query)).all()
         return {"database" if row.name == LAST_LOSS else "broker": row.token / 1000 for row in rows}
 
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
         query = select(self._table, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine) as connection:
+        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
             row = (await connection.execute(query)).first()
         return None if row is None else RecordedLoss(row.token / 1000 - row.until, float(row.now) - row.token / 1000)
 

@@ -9,7 +9,7 @@ from sqlalchemy import URL, delete, select
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
-from reliamq.database.access import connect_for_reading
+from reliamq.database.access import connect_for_reading, connect_without_transaction
 from reliamq.database.schema.environment_mark import MARK_ROW, check_engine_once, has_passed, read_mark
 from reliamq.database.sqlite.configuration import missing_file
 from reliamq.database.urls import shown
@@ -56,7 +56,7 @@ class DatabaseMark(DatabaseLocation):
         if missing_file(self._engine):
             return None
 
-        async with connect_for_reading(self._engine) as connection:
+        async with connect_for_reading(self._engine, autocommit=True) as connection:
             return await connection.run_sync(read_mark, self._settings.tables, self._settings.environment)
 
     async def check(self) -> None:
@@ -69,7 +69,7 @@ class DatabaseMark(DatabaseLocation):
         if has_passed(self._engine.sync_engine, settings.tables, settings.environment) or missing_file(self._engine):
             return
 
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             await connection.run_sync(check_engine_once, settings.tables, settings.environment)
 
     async def write(self, name: str) -> None:
@@ -95,7 +95,7 @@ class DatabaseMark(DatabaseLocation):
 
     async def recorded_location(self) -> Location | None:
         """Return where a marked database was at that time."""
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             stored = await connection.scalar(select(self._table.c.owner).where(self._table.c.name == LOCATION_ROW))
         return None if stored is None else Location(*stored.split()[:2])
 

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.access import connect_without_transaction
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import NotPermitted
 from reliamq.stores.lock_table.access import LockTable
@@ -79,11 +80,11 @@ class DatabaseLocation(LockTable):
 
     async def _read(self) -> Row[Any] | None:
         query = select(self._table, now_seconds().label("now")).where(self._table.c.name == ROW)
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             return (await connection.execute(query)).first()
 
     async def _scalar(self, text: str) -> str:
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             return str((await connection.exec_driver_sql(text)).scalar())
 
 

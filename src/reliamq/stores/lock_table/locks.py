@@ -23,6 +23,7 @@ from sqlalchemy import and_, bindparam, delete, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds
+from reliamq.database.access import connect_without_transaction
 from reliamq.idempotency.tables import next_token
 from reliamq.parts.holding import held
 from reliamq.runtime.errors import summarize_error
@@ -82,7 +83,7 @@ class SqlLock(LockTable):
         cutoff = now_seconds() - KEEP_SECONDS
         is_unused = and_(row.until < cutoff, row.token < cutoff * 1000, ~row.name.startswith(RESERVED_PREFIX))
 
-        async with self._reading.connect() as connection:
+        async with connect_without_transaction(self._engine) as connection:
             names = sorted(await connection.scalars(select(row.name).where(is_unused).limit(PRUNE_ROWS)))
 
         if names:

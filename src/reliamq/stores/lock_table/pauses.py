@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.access import connect_without_transaction
 from reliamq.database.urls import shown
 from reliamq.outbox.autocommit import reader_of
 from reliamq.settings import Settings, TableSettings
@@ -51,9 +52,9 @@ class SqlPauses(LockTable):
         """Return those of the groups that are paused. If the table is missing, none is."""
         query = _select_paused(self._table, tuple(groups))
         # The reader needs no ping and no transaction, but closes its connection after each error
-        connect = self._open_reader if self._has_table and groups else self._reading.connect
+        reader = self._open_reader() if self._has_table and groups else connect_without_transaction(self._engine)
 
-        async with self._translating_errors(READ_TIMEOUT_SECONDS), connect() as connection:
+        async with self._translating_errors(READ_TIMEOUT_SECONDS), reader as connection:
             try:
                 rows = await connection.execute(query)
             except DBAPIError as error:

@@ -17,6 +17,7 @@ from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.tracker import Tracker, open_tracker
 from reliamq.maintenance import Job, JobRun
+from reliamq.maintenance.job import AFTER_STARTUP_SECONDS
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import ConfigurationError
@@ -40,7 +41,8 @@ DUE_FRACTION = 0.9
 def reconciliation_job(context: HistoryContext) -> Job:
     """Return the job that takes part in continuous reconciliation. The application must be open while it runs."""
     every = context.settings.reconcile.every.total_seconds()
-    return Job("reconciliation", _Rounds(context).check_all, every=every, timeout=every + 600)
+    delay = min(every, AFTER_STARTUP_SECONDS)
+    return Job("reconciliation", _Rounds(context).check_all, every=every, initial_delay=delay, timeout=every + 600)
 
 
 class _Rounds:
