@@ -5,7 +5,7 @@ It differs from aiormq's channel in four ways:
 - A batch is written in one piece, and one future waits for all its publisher confirms.
 - A returned message is matched by its publish sequence number, because two publishes may have the same message id.
 - Deliveries go to a plain function instead of a task each, so closing the channel cancels no handler.
-- Requests can be pipelined.
+- Requests can be pipelined, and cancelling one closes the channel with a regular handshake.
 
 Every published message has a result by the deadline. This is the only module that uses private names of aiormq.
 """
@@ -24,7 +24,7 @@ from typing import Any
 import aiormq
 from aiormq.abc import ChannelFrame
 from aiormq.channel import Channel as ClientChannel
-from aiormq.exceptions import AMQPError
+from aiormq.exceptions import AMQPError, ChannelInvalidStateError
 from pamqp import commands
 from pamqp.base import Frame
 from pamqp.body import ContentBody
@@ -157,6 +157,9 @@ class Channel(ClientChannel):
         self._returned: dict[int, PublishResult] = {}
         self._external = PublishIndex()
         self._write_lock = asyncio.Lock()
+        self._has_sent_request = False
+        self._unanswered_requests = 0
+        self._is_abandoned = False
         self._on_delivery: Callable[[Received], None] | None = None
         self._on_consumer_cancelled: Callable[[], None] | None = None
         self._frame_max = self.connection.connection_tune.frame_max or FRAME_MAX
@@ -165,20 +168,64 @@ class Channel(ClientChannel):
         self._closed_future: asyncio.Future[Any] = self.closing
         self._closed_future.add_done_callback(self._handle_closed)
 
-    async def pipeline(self, requests: Sequence[Frame], seconds: float) -> list[Any]:
+    # --- requests --------------------------------------------------------------------------------------------------
+
+    async def open(self, timeout: float | None = None) -> Any:
+        """Open the channel, and enable publisher confirms in the same round trip."""
+        requests: list[Frame] = [commands.Channel.Open()]
+        if self.publisher_confirms:
+            requests.append(commands.Confirm.Select())
+
+        try:
+            return (await self.pipeline(requests, timeout))[0]
+        except BaseException:
+            self._abandon()
+            raise
+
+    async def rpc(self, frame: Frame, timeout: float | None = None) -> Any:
+        """Send a request and return its reply. `channel.close` has no timeout; see `wire.connection.close_channel`."""
+        if isinstance(frame, commands.Channel.Close):
+            await self._discard_replies()
+            return await super().rpc(frame, None)
+
+        return (await self.pipeline([frame], timeout))[0]
+
+    async def pipeline(self, requests: Sequence[Frame], seconds: float | None) -> list[Any]:
         """See `wire.connection.await_replies`."""
-        replies: list[Any] = []
+        if self.is_closed:
+            raise ChannelInvalidStateError(f"the channel is closed: {self.lost or 'so is its connection'}")
 
-        async def exchange() -> None:
-            async with asyncio.timeout(seconds) as timeout, self.lock:
-                await self._send_frames(ChannelFrame.marshall(self.number, list(requests)).payload)
-                for _ in requests:
-                    if self.rpc_frames.empty():
-                        timeout.reschedule(self.loop.time() + seconds)
-                    replies.append(await self.rpc_frames.get())
-
-        await self.create_task(exchange())  # if the channel closes, aiormq fails its tasks with the reason
+        # If the channel closes, aiormq fails its tasks with the reason
+        replies: list[Any] = await self.create_task(self._exchange(requests, seconds))
         return replies
+
+    async def _exchange(self, requests: Sequence[Frame], seconds: float | None) -> list[Any]:
+        replies: list[Any] = []
+        async with asyncio.timeout(seconds) as timeout, self.lock:
+            await self._send_frames(ChannelFrame.marshall(self.number, list(requests)).payload)
+            self._has_sent_request = True
+            self._unanswered_requests = len(requests)
+
+            try:
+                while self._unanswered_requests:
+                    if replies and seconds is not None and self.rpc_frames.empty():
+                        timeout.reschedule(self.loop.time() + seconds)
+                    replies.append(await self._next_reply())
+            except asyncio.CancelledError:  # the next request would get this one's reply
+                self._abandon()
+                raise
+        return replies
+
+    async def _next_reply(self) -> Any:
+        reply = await self.rpc_frames.get()
+        self._unanswered_requests -= 1
+        return reply
+
+    async def _discard_replies(self) -> None:
+        """Wait for the replies to cancelled requests. A refusal closes the channel, and must not cross our close."""
+        async with self.lock:
+            while self._unanswered_requests:
+                await self._next_reply()
 
     # --- publishing ------------------------------------------------------------------------------------------------
 
@@ -366,9 +413,11 @@ class Channel(ClientChannel):
         """
         self._on_delivery = on_delivery
         self._on_consumer_cancelled = cancelled
-        if prefetch is not None:
-            await self.basic_qos(prefetch_count=prefetch)
-        await self.rpc(commands.Basic.Consume(queue=queue, no_ack=prefetch is None, consumer_tag=self._consumer_tag(0)))
+        requests: list[Frame] = [] if prefetch is None else [commands.Basic.Qos(prefetch_count=prefetch)]
+        requests.append(
+            commands.Basic.Consume(queue=queue, no_ack=prefetch is None, consumer_tag=self._consumer_tag(0))
+        )
+        await self.pipeline(requests, None)
 
     async def consume_replies(self) -> None:
         """Also pass the replies to messages with `reply-to: DIRECT_REPLY_TO` to the callback of `consume`.
@@ -468,21 +517,25 @@ class Channel(ClientChannel):
 
     # --- closing ---------------------------------------------------------------------------------------------------
 
-    async def rpc(self, frame: Frame, timeout: float | None = None) -> Any:
-        """Send a request and return its reply. `channel.close` has no timeout; see `wire.connection.close_channel`."""
-        try:
-            return await super().rpc(frame, None if isinstance(frame, commands.Channel.Close) else timeout)
-        except asyncio.CancelledError:
-            # aiormq has sent `channel.close`, so a later acknowledgement would be a connection error
-            self.lost = self.lost or "a request got no reply"
-            raise
+    def _abandon(self) -> None:
+        """Close the channel in the background, because the broker may be slow to answer its pending request."""
+        if self.lost is not None or self.is_closed:
+            return
+
+        self.lost = "a request got no reply"
+        self._is_abandoned = True
+        if self._has_sent_request:
+            self.connection.create_task(self.close(ConnectionLost(self.lost)))
+        else:  # the broker does not know the channel
+            self._close_locally()
 
     async def finish(self) -> None:
         """Close the channel without calling the callbacks that were passed to `consume`."""
         self.lost = self.lost or "closed"
         self._on_delivery = None
         self._on_consumer_cancelled = None
-        await self.close(ConnectionLost("closed"))
+        if not self._is_abandoned:
+            await self.close(ConnectionLost("closed"))
 
     async def _on_close_frame(self, frame: commands.Channel.Close) -> None:
         self.close_code = frame.reply_code
@@ -494,11 +547,7 @@ class Channel(ClientChannel):
         if self.write_queue.full():  # aiormq then drops its reply, and the broker never frees the channel's number
             reply = ChannelFrame.marshall(self.number, [commands.Channel.CloseOk()])
             self.connection.create_task(self.write_queue.put(reply))
-        try:
-            await super()._on_close_frame(frame)
-        finally:
-            # A request that is cancelled now sends `channel.close`, for which the broker would close the connection
-            self.write_queue = asyncio.Queue()
+        await super()._on_close_frame(frame)
 
     def _handle_closed(self, closing: asyncio.Future[Any]) -> None:
         error = None if closing.cancelled() else closing.exception()

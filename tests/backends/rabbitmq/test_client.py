@@ -16,6 +16,7 @@ import reliamq_rabbitmq
 
 PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
 USED = {
+    "_close_locally",
     "_get_frame",
     "_on_cancel_frame",
     "_on_close_frame",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import uuid
 from contextlib import nullcontext
+from itertools import product
 
 import pytest
 from aiormq.exceptions import ChannelAccessRefused
@@ -115,6 +117,34 @@ async def test_a_cancelled_request_ends_only_its_own_channel(settings: RabbitmqS
         with pytest.raises(ConnectionLost):
             await channel.ack([1])
         assert await exchange_exists(connection, settings, "amq.fanout")
+
+
+@pytest.mark.parametrize("exchange", ["amq.fanout", "missing"])
+async def test_a_lookup_that_is_cancelled_at_any_point_logs_nothing_and_frees_its_channel(
+    settings: RabbitmqSettings, exchange: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A stopping process cancels its requests, including those that the broker is about to refuse."""
+    async with open_connection(settings, "test") as connection:
+        for writes, iterations in product(range(3), range(8)):
+            lookup = asyncio.create_task(exchange_exists(connection, settings, exchange))
+            for _ in range(writes):
+                await next_write(connection)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            lookup.cancel()
+            await asyncio.wait({lookup})
+
+        await eventually(lambda: not connection.underlying.channels)
+        assert await exchange_exists(connection, settings, "amq.fanout")
+
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def next_write(connection: Connection) -> None:
+    queue = connection.underlying.write_queue
+    for is_empty in (False, True):
+        while queue.empty() is not is_empty:
+            await asyncio.sleep(0)
 
 
 @pytest.mark.full

@@ -26,8 +26,6 @@ SCHEMA = """
     UNION SELECT concat_ws(' ', relname, reloptions) FROM pg_class WHERE relname LIKE 'reliamq%'
     ORDER BY 1
 """
-CROSSED_CHANNEL_CLOSE = re.compile(r"aiormq\.connection: Got frame for closed channel \d+: <Channel\.CloseOk ")
-"""In both versions, a stopping process may close a channel just as RabbitMQ does. aiormq then logs the late reply."""
 
 
 class Production(Deployment):
@@ -119,8 +117,8 @@ def test_a_deploy_and_its_rollback_need_no_further_permission_or_table(productio
     assert {effect.version for effect in production.effects()} == {RELEASE_0_3, "today"}
     assert query(postgresql_url, SCHEMA) == schema
     assert production.lines("today-worker", "lacks a permission|permission denied") == []
-    errors = production.lines("", r"\bERROR\b(?!.*not by this version)")
-    assert [line for line in errors if not CROSSED_CHANNEL_CLOSE.search(line)] == []
+    assert production.lines("today", r"\bERROR\b(?!.*not by this version)") == []
+    assert production.lines(RELEASE_0_3, r"\bERROR\b(?! aiormq|.*not by this version)") == []
 
 
 def test_both_versions_create_the_same_tables(postgresql_url, tmp_path):
