@@ -27,7 +27,7 @@ from reliamq_rabbitmq.catalog.names import (
     delay_queue,
     return_address,
 )
-from reliamq_rabbitmq.catalog.topology import open_topology
+from reliamq_rabbitmq.catalog.topology import count_deletions, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.attempts import encode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, PublishResult
@@ -62,16 +62,19 @@ class DelayQueues:
     Args:
         writer: The channel to publish on.
         settings: The cluster.
-        deletions: How often a group with the name of the consumer's group was deleted before.
+        topic: The topic to which the retries return.
+        group: The consumer's group. It cannot be deleted while the consumer is in it.
 
     Attributes:
         is_declared: Whether this consumer has declared the delay queues, which it does on first use.
     """
 
-    def __init__(self, writer: Channel, settings: RabbitmqSettings, deletions: int = 0) -> None:
+    def __init__(self, writer: Channel, settings: RabbitmqSettings, topic: str, group: str) -> None:
         self._writer = writer
         self._settings = settings
-        self._deletions = deletions
+        self._topic = topic
+        self._group = group
+        self._deletions = 0
         self.is_declared = False
 
     async def postpone(self, retries: Sequence[DelayedRetry]) -> Sequence[bool]:
@@ -83,6 +86,7 @@ class DelayQueues:
             return [False] * len(retries)
 
         if not self.is_declared:
+            self._deletions = await count_deletions(self._writer.owner, self._settings, self._topic, self._group)
             async with open_topology(self._writer.owner, self._settings) as topology:
                 await topology.declare_delay_queues()
             self.is_declared = True

@@ -3,21 +3,24 @@
 Existing queues and exchanges are never weakened or deleted. Differences from the requested topology are reported (S1).
 
 The nodes need time to save new queues, and then to learn of new bindings. So all topics pass through each phase
-together, and share both waits.
+together, and share both waits. A topic that the management API shows to be intact is not declared again.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
+from pamqp.commands import Exchange
 
 from reliamq.spi import Durability, Finding, Severity, TopicSpec, return_topic
 from reliamq_rabbitmq.audit.audit import AuditResult, audit
 from reliamq_rabbitmq.audit.external import check_type
+from reliamq_rabbitmq.audit.inventory import find_intact_topics
+from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
@@ -37,6 +40,7 @@ from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import (
     LIMIT_REACHED,
+    await_replies,
     await_reply,
     open_connection,
     temporary_channel,
@@ -44,6 +48,9 @@ from reliamq_rabbitmq.wire.connection import (
 )
 
 __all__ = ["RabbitmqStorage", "open_storage"]
+
+UNUSED_KEY = "reliamq-asks"
+"""The key of a binding that never exists."""
 
 
 @dataclass(slots=True)
@@ -53,6 +60,7 @@ class _Progress:
     Attributes:
         facts: The topic's record, unless the topic is external.
         partitions: The number of partitions of each group that this user may see. 0 for a new external group.
+        is_intact: Whether all its exchanges, queues and bindings were found as declared.
         unbound: The groups whose queues this user has declared, and has to bind.
         has_new_queues: Whether this process or another may have just created a queue.
         mismatch: Set if a queue or exchange has other arguments, which ends the topic's declaration.
@@ -61,6 +69,7 @@ class _Progress:
     spec: TopicSpec
     facts: TopicFacts | None = None
     partitions: dict[str, int] = field(default_factory=dict)
+    is_intact: bool = False
     unbound: list[str] = field(default_factory=list)
     has_new_queues: bool = False
     has_new_groups: bool = False
@@ -74,6 +83,12 @@ class RabbitmqStorage:
         self._connection = connection
         self._settings = settings
         self._declarations = declarations
+        self._management: ManagementClient | ManagementError | None = None
+        self._stack = AsyncExitStack()
+
+    async def aclose(self) -> None:
+        """Close the client of the management API."""
+        await self._stack.aclose()
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Create the topics and groups that are missing; see `reliamq.spi.Storage.declare`.
@@ -85,7 +100,11 @@ class RabbitmqStorage:
         """
         check_external_options(topics)
         check_specs(topics)
-        progress = [_Progress(spec) for spec in topics]
+        intact = await self._find_intact(topics)
+        progress = [
+            _Progress(spec, partitions=dict(intact.get(spec.name, {})), is_intact=spec.name in intact)
+            for spec in topics
+        ]
 
         await self._run_phase(self._declare_queues, progress)
         if any(topic.has_new_queues for topic in progress):
@@ -95,7 +114,13 @@ class RabbitmqStorage:
         if any(topic.has_new_queues or topic.has_new_groups for topic in progress):
             await wait_for_other_nodes(self._connection)
 
-        await self._run_phase(self._complete, progress)
+        own = [topic for topic in progress if topic.facts is not None and topic.mismatch is None]
+        await self._run_phase(self._mark_complete, own)
+        if not await self._may_publish([topic.spec.name for topic in own]):
+            await self._run_phase(self._check_permissions, own)
+
+        for topic in progress:
+            self._remember(topic)
         return [finding for topic in progress for finding in self._findings_of(topic)]
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -103,12 +128,28 @@ class RabbitmqStorage:
         return (await self._audit(topics)).findings
 
     async def _audit(self, topics: Sequence[TopicSpec]) -> AuditResult:
+        check_specs(topics)
         with translate_errors(self._settings, "auditing", at_startup=True):
-            result = await audit(self._connection, self._settings, topics)
+            result = await audit(self._connection, self._settings, await self._get_management(), topics)
 
         if self._declarations is not None:
             self._declarations.note_audit(result.about_nodes)
         return result
+
+    async def _get_management(self) -> ManagementClient | ManagementError:
+        """Connect to the management API only once, because behind a firewall, each attempt takes seconds."""
+        if self._management is None:
+            self._management = await self._stack.enter_async_context(open_management(self._settings))
+        return self._management
+
+    async def _find_intact(self, topics: Sequence[TopicSpec]) -> Mapping[str, Mapping[str, int]]:
+        if self._declarations is not None:
+            topics = [spec for spec in topics if not self._declarations.is_lost(spec.name)]
+
+        with translate_errors(self._settings, "reading the topology", at_startup=True):
+            if not topics or isinstance(management := await self._get_management(), ManagementError):
+                return {}
+            return await find_intact_topics(self._connection, self._settings, management, topics)
 
     async def _run_phase(self, phase: Callable[[_Progress], Awaitable[None]], topics: Sequence[_Progress]) -> None:
         async def run(topic: _Progress) -> None:
@@ -126,11 +167,17 @@ class RabbitmqStorage:
 
     async def _declare_queues(self, topic: _Progress) -> None:
         spec = topic.spec
+        if topic.is_intact:
+            groups = topic.partitions.keys()
+            limit = spec.max_message_bytes
+            topic.facts = await write_facts(
+                self._connection, self._settings, spec.name, limit, groups, spec.partitions or 0, complete=groups
+            )
+            return
+
         await self._check_cluster_after_loss(spec)
         if spec.foreign is None:
             topic.facts = await self._declare_topic(spec)
-            if self._declarations is not None:
-                self._declarations.note_partitions(spec.name, topic.facts.partitions)
         else:  # only its groups are created, and nothing else is changed (C13)
             await check_external_topic(self._connection, self._settings, spec, spec.foreign)
             if spec.groups:
@@ -192,16 +239,17 @@ class RabbitmqStorage:
             if not is_complete:
                 raise
 
-    async def _complete(self, topic: _Progress) -> None:
+    async def _mark_complete(self, topic: _Progress) -> None:
         spec = topic.spec
-        if topic.facts is not None:
-            if complete := topic.facts.incomplete.intersection(group.name for group in spec.groups):
-                limit = topic.facts.max_message_bytes
-                await write_facts(self._connection, self._settings, spec.name, limit, (), complete=complete)
-            await self._check_permissions(spec)
+        facts = topic.facts
+        if facts is not None and (complete := facts.incomplete.intersection(group.name for group in spec.groups)):
+            await write_facts(
+                self._connection, self._settings, spec.name, facts.max_message_bytes, (), complete=complete
+            )
 
-        if self._declarations is not None:
-            self._declarations.remember(spec)
+    def _remember(self, topic: _Progress) -> None:
+        if self._declarations is not None and topic.mismatch is None:
+            self._declarations.remember(topic.spec, topic.facts, topic.partitions)
 
     def _findings_of(self, topic: _Progress) -> Sequence[Finding]:
         if topic.mismatch is not None:
@@ -249,12 +297,24 @@ class RabbitmqStorage:
         facts = await read_facts(self._connection, self._settings, topic)
         return facts is not None and group in facts.groups - facts.incomplete
 
-    async def _check_permissions(self, spec: TopicSpec) -> None:
+    async def _may_publish(self, topics: Sequence[str]) -> bool:
+        """Return True if one round trip shows that this user may publish to all topics; see `_check_permissions`."""
+        requests = [Exchange.Unbind(destination=topic, source=topic, routing_key=UNUSED_KEY) for topic in topics]
+        with translate_errors(self._settings, "checking permissions", at_startup=True):
+            try:
+                async with temporary_channel(self._connection, self._settings) as channel:
+                    await await_replies(channel, requests, self._settings.request_timeout_seconds)
+            except ChannelAccessRefused:
+                return False
+        return True
+
+    async def _check_permissions(self, topic: _Progress) -> None:
         """Raise ChannelAccessRefused if this user may neither publish to the topic nor consume for any of its groups.
 
         Neither test request changes anything. Removing a binding that does not exist needs write permission on the
         topic. `basic.get` always fails on a queue with a single active consumer, but the error shows who may read.
         """
+        spec = topic.spec
         refusals: list[str] = []
         for queue in ("", *(partition_queue(spec.name, group.name, 0) for group in spec.groups)):
             try:
@@ -263,7 +323,7 @@ class RabbitmqStorage:
                     if queue:
                         request = channel.basic_get(queue)
                     else:
-                        request = channel.exchange_unbind(spec.name, PREDECLARED_EXCHANGE, "reliamq-asks")
+                        request = channel.exchange_unbind(spec.name, PREDECLARED_EXCHANGE, UNUSED_KEY)
                     await await_reply(request, self._settings.request_timeout_seconds)
                 return
             except ChannelLockedResource:
@@ -321,4 +381,4 @@ async def open_storage(
     async with AsyncExitStack() as stack:
         with translate_errors(settings, "connecting", at_startup=True):
             connection = await stack.enter_async_context(open_connection(settings, "storage"))
-        yield RabbitmqStorage(connection, settings, declarations)
+        yield await stack.enter_async_context(aclosing(RabbitmqStorage(connection, settings, declarations)))

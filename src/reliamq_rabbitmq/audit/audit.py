@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from shlex import quote
@@ -19,13 +19,13 @@ from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit import rules
 from reliamq_rabbitmq.audit.checker import SHARED_QUEUE_PREFIX, Checker
 from reliamq_rabbitmq.audit.external import check_source
-from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
+from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.audit.probe import MISSING, probe
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.external import source_exists
-from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, unless_refused
+from reliamq_rabbitmq.catalog.topology import all_exchanges_exist, count_partitions, exchange_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.concurrency import map_concurrently
@@ -52,17 +52,17 @@ class AuditResult(NamedTuple):
     about_nodes: Sequence[Finding]
 
 
-async def audit(connection: Connection, settings: RabbitmqSettings, topics: Sequence[TopicSpec]) -> AuditResult:
+async def audit(
+    connection: Connection,
+    settings: RabbitmqSettings,
+    management: ManagementClient | ManagementError,
+    topics: Sequence[TopicSpec],
+) -> AuditResult:
     """Return the findings about the cluster, this client, and these topics with their groups.
 
     The client's errors (`wire.connection.CLIENT_ERRORS`) pass through.
-
-    Raises:
-        ConfigurationError: A name is invalid on RabbitMQ.
     """
-    names.check_specs(topics)
-    async with open_management(settings) as management:
-        return await _AuditRun(connection, settings, management).run(topics)
+    return await _AuditRun(connection, settings, management).run(topics)
 
 
 class _AuditRun:
@@ -73,6 +73,7 @@ class _AuditRun:
         self._settings = settings
         self._management = management
         self._unseen: dict[str, ManagementError] = {}
+        self._existing: Collection[str] = ()  # topics that need no lookup of their own
 
     async def run(self, topics: Sequence[TopicSpec]) -> AuditResult:
         """Run all checks, and return the findings without duplicates."""
@@ -137,15 +138,14 @@ class _AuditRun:
         if exchanges is None or queues is None:
             return None
 
-        bindings: dict[str, frozenset[tuple[str, str]]] = {}
-        for source in [names.DELAYS_OVER, *(name for name in exchanges if name.rpartition("@")[2] in topics)]:
-            observed = await self._fetch(
-                partial(ManagementClient.bindings, exchange=source), "exchanges and their bindings"
-            )
-            if observed is None:
-                return None
-            bindings[source] = observed
-        return TopologySnapshot(exchanges, queues, bindings)
+        bindings = await self._fetch(ManagementClient.bindings, "exchanges and their bindings")
+        if bindings is None:
+            return None
+
+        routes: dict[str, set[tuple[str, str]]] = {}
+        for binding in bindings:
+            routes.setdefault(binding.source, set()).add((binding.destination, binding.routing_key))
+        return TopologySnapshot(exchanges, queues, routes)
 
     # --- the topics ------------------------------------------------------------------------------------------------
 
@@ -155,6 +155,10 @@ class _AuditRun:
         async def check(specs: Sequence[TopicSpec]) -> dict[TopicSpec, Sequence[Finding]]:
             check_topic = partial(self._check_topic, checker, snapshot=snapshot)
             return dict(zip(specs, await map_concurrently(self._connection, check_topic, specs), strict=True))
+
+        own = {spec.name for spec in topics if spec.foreign is None}
+        if await unless_refused(all_exchanges_exist(self._connection, self._settings, own)):
+            self._existing = own
 
         found = await check(topics)
         losing = [spec for spec in topics if any(finding.severity is Severity.LOSES for finding in found[spec])]
@@ -232,4 +236,4 @@ class _AuditRun:
         return result
 
     async def _exists(self, exchange: str) -> bool:
-        return await exchange_exists(self._connection, self._settings, exchange)
+        return exchange in self._existing or await exchange_exists(self._connection, self._settings, exchange)

@@ -25,6 +25,7 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.login import Login, current_login
 
 __all__ = [
+    "Binding",
     "ManagementClient",
     "ManagementError",
     "Node",
@@ -91,9 +92,14 @@ class Node(BaseModel):
     applications: list[dict[str, str]] = []
 
 
-class _Binding(BaseModel):
+class Binding(BaseModel):
+    """A route from an exchange to a queue or another exchange, as `destination_type` says."""
+
+    source: str
     destination: str
+    destination_type: str
     routing_key: str
+    arguments: dict[str, Any]
 
 
 class _Page(BaseModel):
@@ -174,11 +180,9 @@ class ManagementClient:
         """Return the queues of the virtual host whose names contain one of `parts`, by name."""
         return await self._search("queues", parts)
 
-    async def bindings(self, exchange: str) -> frozenset[tuple[str, str]]:
-        """Return an exchange's (destination, binding key) pairs, or none if it does not exist."""
-        path = f"exchanges/{self._host}/{quote(exchange, safe='')}/bindings/source"
-        bindings = _parse(list[_Binding], await self._get(path, if_missing=[]))
-        return frozenset((binding.destination, binding.routing_key) for binding in bindings)
+    async def bindings(self) -> list[Binding]:
+        """Return all bindings of the virtual host. The API cannot search them, and a request per exchange is slow."""
+        return _parse(list[Binding], await self._get(f"bindings/{self._host}"))
 
     async def policies(self) -> list[Policy]:
         """Return the policies and the operator policies of the virtual host."""
@@ -210,8 +214,8 @@ class ManagementClient:
                 page_count = page.page_count
         return found
 
-    async def _get(self, path: str, *, if_missing: Any = None, **query: str | int) -> Any:
-        """Send a GET request and return its JSON. For a 404, return `if_missing` unless that is None."""
+    async def _get(self, path: str, **query: str | int) -> Any:
+        """Send a GET request and return its JSON."""
         try:
             async with self._lock:
                 response = await self._client.get(f"{self._address}/api/{path}", params=query)
@@ -219,8 +223,6 @@ class ManagementClient:
             detail = f"no response from {self._address}: {str(error) or type(error).__name__}"
             raise ManagementError(detail, ENABLE_PLUGIN, reached=False) from error
 
-        if response.status_code == HTTPStatus.NOT_FOUND and if_missing is not None:
-            return if_missing
         if response.status_code != HTTPStatus.OK:
             raise self._status_error(response)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set as AbstractSet
 from dataclasses import dataclass
 from typing import Any
 
@@ -42,7 +42,7 @@ class TopologySnapshot:
 
     exchanges: Mapping[str, Resource]
     queues: Mapping[str, Resource]
-    bindings: Mapping[str, frozenset[tuple[str, str]]]
+    bindings: Mapping[str, AbstractSet[tuple[str, str]]]
 
     def destinations_of(self, exchange: str) -> set[str]:
         """Return the names of the queues and exchanges that are bound to an exchange."""

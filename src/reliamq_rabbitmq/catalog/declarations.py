@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
@@ -12,6 +12,7 @@ from functools import partial
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, DurabilityError, Finding, Severity, Storage, TopicSpec
+from reliamq_rabbitmq.catalog.facts import TopicFacts
 from reliamq_rabbitmq.catalog.topology import is_deleted, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
@@ -27,6 +28,9 @@ class Declarations:
     Args:
         settings: The cluster.
         open_storage: Opens the storage that declares topics again.
+
+    Attributes:
+        size_limits: The message size limit that each topic had when it was declared.
     """
 
     def __init__(
@@ -36,14 +40,24 @@ class Declarations:
         self._open_storage = open_storage
         self._specs: dict[str, TopicSpec] = {}
         self._partition_counts: dict[str, int] = {}
+        self._group_partitions: dict[str, Mapping[str, int]] = {}
+        self.size_limits: dict[str, int] = {}
         self._has_seen_nodes = False
         self._lost: set[str] = set()
         self._restoring: dict[str, asyncio.Task[None]] = {}
         self._failures = OutageLog(logger)
 
-    def remember(self, spec: TopicSpec) -> None:
-        """Record that a topic was declared."""
+    def remember(self, spec: TopicSpec, facts: TopicFacts | None, partitions: Mapping[str, int]) -> None:
+        """Record that a topic was declared, with its record unless it is external, and its groups' partition counts."""
         self._specs[spec.name] = spec
+        self._group_partitions[spec.name] = partitions
+        if facts is not None:
+            self.size_limits[spec.name] = facts.max_message_bytes
+            self.note_partitions(spec.name, facts.partitions)
+
+    def partitions_of(self, topic: str, group: str) -> int:
+        """Return the number of partitions that a group had when it was declared, or 0 if that is unknown."""
+        return self._group_partitions.get(topic, {}).get(group, 0)
 
     def note_partitions(self, topic: str, count: int) -> None:
         """Record a number of partitions that was seen, so that a lost topic does not return with fewer."""

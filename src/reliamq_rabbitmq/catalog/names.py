@@ -134,6 +134,11 @@ def ledger_queue(topic: str, group: str, partition: int) -> str:
     return f"{group}@{topic}/{partition}/ledger"
 
 
+def group_queues(topic: str, group: str, partitions: int) -> list[str]:
+    """Return the names of the ledger and the queue of each partition."""
+    return [name(topic, group, number) for number in range(partitions) for name in (ledger_queue, partition_queue)]
+
+
 def checkpoint_queue(topic: str, group: str) -> str:
     """Return the name of the queue with a group's checkpoints. Workers may declare names with this prefix."""
     return f"reliamq.checkpoints/{group}@{topic}"

@@ -32,7 +32,7 @@ class SizeLimitCache:
         self._settings = settings
         self._external = external
         self._declarations = declarations
-        self._limits: dict[str, int] = {}
+        self._limits = {} if declarations is None else dict(declarations.size_limits)
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._lookup_slots = asyncio.Semaphore(MAX_LOOKUPS)
 

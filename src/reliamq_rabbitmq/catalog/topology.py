@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.base import Frame
 from pamqp.commands import Exchange, Queue
-from pamqp.common import Arguments
 
 from reliamq.spi import Foreign
-from reliamq_rabbitmq.catalog import names
+from reliamq_rabbitmq.catalog import definitions, names
 from reliamq_rabbitmq.catalog.propagation import wait_for_queue_registration
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost
@@ -31,6 +30,7 @@ __all__ = [
     "NO_QUEUE",
     "PREDECLARED_EXCHANGE",
     "Topology",
+    "all_exchanges_exist",
     "count_deletions",
     "count_partitions",
     "exchange_exists",
@@ -67,7 +67,7 @@ class Topology:
 
     async def declare_topic(self, topic: str) -> None:
         """Declare a topic's exchange, and the queue that stores its message size limit."""
-        await self._declare_exchange(topic, "fanout")
+        await self._request_all([definitions.topic_exchange(topic)])
         await self.declare_journal(names.facts_queue(topic))
 
     async def declare_partition_count(self, topic: str, group: str, partitions: int) -> None:
@@ -76,10 +76,8 @@ class Topology:
 
     async def declare_routes(self, topic: str, group: str, partitions: int) -> None:
         """Route a topic's messages to a group with this number of partitions, after `declare_partitions`."""
-        await self._bind_partitions(topic, group, partitions)
-        # The group must not receive messages before all its queues are bound
-        await self._bind_exchange(names.group_exchange(topic, group), topic)
-        await self._declare_fallback_route(topic, group, partitions)
+        deletions = await count_deletions(self._connection, self._settings, topic, group)
+        await self._request_all(definitions.group_routes(topic, group, partitions, deletions))
 
     async def delete_routes(self, topic: str, group: str, partitions: int) -> None:
         """Delete the bindings that only a group with this number of partitions has."""
@@ -109,7 +107,8 @@ class Topology:
     async def declare_external_routes(self, topic: str, group: str, external: Foreign) -> None:
         """Like `declare_routes`, for a group of an external topic."""
         if external.queue is None:
-            await self._bind_partitions(topic, group, 1)
+            deletions = await count_deletions(self._connection, self._settings, topic, group)
+            await self._request_all(definitions.partition_bindings(topic, group, 1, deletions))
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
 
@@ -117,7 +116,7 @@ class Topology:
 
     async def declare_members_exchange(self, topic: str, group: str) -> None:
         """Declare the exchange without which no consumer can join a group."""
-        await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+        await self._request_all([definitions.members_exchange(topic, group)])
 
     async def declare_tombstone(self, topic: str, group: str, partitions: int) -> None:
         """Record another deletion of a group; `count_deletions` reads it."""
@@ -138,15 +137,11 @@ class Topology:
         Returns:
             Whether a queue may be new. If so, call `wait_for_queue_registration` before `declare_routes`.
         """
-        await self._declare_return_exchanges()
-
         queues: list[str] = []
         later_exchanges: list[str] = []
         for group in groups:
-            await self._declare_exchange(names.group_exchange(topic, group), "topic")
-            await self.declare_members_exchange(topic, group)
-            for partition in range(partitions):
-                queues += names.ledger_queue(topic, group, partition), names.partition_queue(topic, group, partition)
+            await self._request_all(definitions.group_exchanges(topic, group))
+            queues += names.group_queues(topic, group, partitions)
 
             later_exchanges.append(names.partition_count_exchange(topic, group, partitions))
             if not is_external:
@@ -155,47 +150,9 @@ class Topology:
         arguments = names.quorum_arguments(self._settings.replicas)
         return await self._declare_queues(dict.fromkeys(queues, arguments), later_exchanges)
 
-    async def _bind_partitions(self, topic: str, group: str, partitions: int) -> None:
-        """Bind each partition's queue to the exchanges of delayed retries, and then to the group's exchange."""
-        deletions = await count_deletions(self._connection, self._settings, topic, group)
-        bindings: list[Frame] = []
-        for partition in range(partitions):
-            queue = names.partition_queue(topic, group, partition)
-            match: Arguments = {"x-match": "all", names.DESTINATION_HEADER: names.return_address(queue, deletions)}
-            key = names.partition_binding_key(partition, partitions)
-            bindings += (
-                Queue.Bind(queue=queue, exchange=names.DELAYS_OVER, arguments=match),
-                Queue.Bind(queue=queue, exchange=names.DELAYS_RETURN, arguments=match),
-                Queue.Bind(queue=queue, exchange=names.group_exchange(topic, group), routing_key=key),
-            )
-        await self._request_all(bindings)
-
-    async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
-        """Route external messages whose routing key matches no partition to the first partition."""
-        sorting = names.sorting_exchange(topic, group)
-        others = names.others_exchange(topic, group)
-        exchange = names.group_exchange(topic, group)
-        keys = [names.partition_binding_key(partition, partitions) for partition in range(partitions)]
-
-        # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
-        alternate: Arguments = {"alternate-exchange": others}
-        requests = [
-            Exchange.Declare(exchange=sorting, exchange_type="topic", durable=True, arguments=alternate),
-            *(Exchange.Bind(destination=exchange, source=sorting, routing_key=key) for key in keys),
-            Exchange.Bind(destination=sorting, source=topic),  # a queue that two routes reach gets the message once
-            Exchange.Declare(exchange=others, exchange_type="fanout", durable=True),
-        ]
-        await self._request_all(requests)
-        await self._bind_queue(names.partition_queue(topic, group, 0), others)
-
-    async def _declare_return_exchanges(self) -> None:
-        """Declare the exchanges through which delayed retries return to their queues."""
-        await self._declare_exchange(names.DELAYS_OVER, "headers")
-        await self._declare_exchange(names.DELAYS_RETURN, "headers", alternate=names.DEAD_LETTERS)
-
     async def _declare_dead_letter_fallback(self, header: str, values: Iterable[str]) -> None:
         """Route due retries with one of these header values to the dead-letter queue if their own queue is gone."""
-        await self._declare_return_exchanges()
+        await self._request_all(definitions.return_exchanges())
         await self._declare_exchange(names.DEAD_LETTERS, "fanout")
         await self._bind_queue(names.DEAD_LETTERS, names.DEAD_LETTERS)
         for value in values:
@@ -219,7 +176,7 @@ class Topology:
             below = name
 
     async def declare_queues(
-        self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Iterable[str] = ()
+        self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Collection[str] = ()
     ) -> None:
         """Declare queues for messages. If any is new, wait until the nodes have saved it.
 
@@ -234,9 +191,9 @@ class Topology:
         if await self._declare_queues(queues, later_exchanges):
             await wait_for_queue_registration()
 
-    async def _declare_queues(self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Iterable[str]) -> bool:
+    async def _declare_queues(self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Collection[str]) -> bool:
         """Like `declare_queues`, but return whether any is new instead of waiting."""
-        is_complete = all([await exchange_exists(self._connection, self._settings, name) for name in later_exchanges])
+        is_complete = await all_exchanges_exist(self._connection, self._settings, later_exchanges)
         is_new = not is_complete or not await queue_exists(self._connection, self._settings, *queues)
 
         requests = [Queue.Declare(queue=name, durable=True, arguments=dict(queues[name])) for name in queues]
@@ -277,9 +234,8 @@ class Topology:
         """Delete an exchange if it exists. With `if_unused`, one with bindings raises ChannelPreconditionFailed."""
         await self._request(self._client.exchange_delete(name, if_unused=if_unused))
 
-    async def _declare_exchange(self, name: str, kind: str, *, alternate: str | None = None) -> None:
-        arguments: Arguments = {"alternate-exchange": alternate} if alternate is not None else None
-        await self._request(self._client.declare_exchange(name, kind, durable=True, arguments=arguments))
+    async def _declare_exchange(self, name: str, kind: str) -> None:
+        await self._request(self._client.declare_exchange(name, kind, durable=True))
 
     async def _bind_exchange(self, name: str, source: str, routing_key: str = "", **arguments: str) -> None:
         exchange = await self._client.get_exchange(name, ensure=False)  # sends no request
@@ -324,18 +280,27 @@ async def unless_refused(lookup: Awaitable[T]) -> T | None:
 
 async def exchange_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
     """Return whether an exchange exists. Raises ChannelAccessRefused; see `unless_refused`."""
+    return await all_exchanges_exist(connection, settings, [name])
+
+
+async def all_exchanges_exist(connection: Connection, settings: RabbitmqSettings, exchanges: Collection[str]) -> bool:
+    """Like `exchange_exists`, for several exchanges in one round trip."""
+    if not exchanges:
+        return True
+
     try:
         async with temporary_channel(connection, settings) as channel:
-            await await_reply(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
+            lookups = [Exchange.Declare(exchange=name, passive=True) for name in exchanges]
+            await await_replies(channel, lookups, settings.request_timeout_seconds)
     except ChannelNotFoundEntity as error:
         if NO_EXCHANGE not in str(error):
             raise
         return False
     except ChannelAccessRefused:
         if version_of(connection) in CONFIGURE_ONLY_LOOKUPS:
-            exists = await unless_refused(_readable_exchange_exists(connection, settings, name))
-            if exists is not None:
-                return exists
+            found = [await unless_refused(_readable_exchange_exists(connection, settings, name)) for name in exchanges]
+            if None not in found:
+                return all(found)
         raise
     return True
 

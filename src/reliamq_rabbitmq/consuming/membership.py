@@ -17,10 +17,10 @@ from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.group_declaration import declare_group
-from reliamq_rabbitmq.catalog.names import others_exchange
+from reliamq_rabbitmq.catalog.names import members_exchange, others_exchange, partition_count_exchange
 from reliamq_rabbitmq.catalog.topology import (
     NO_QUEUE,
-    count_deletions,
+    all_exchanges_exist,
     count_partitions,
     exchange_exists,
     is_deleted,
@@ -156,9 +156,8 @@ class Membership(PartitionSupervisor[Partition]):
         async with open_member_list(
             self._identity, context, self._partition_reports, get_rank, self._wakeup
         ) as member_list:
-            # From here on the group cannot be deleted, so the count stays valid
-            deletions = await self._count_deletions(context.connection)
-            self.delay_queues = DelayQueues(context.writer, self._settings, deletions)
+            retry_topic = self._topic if self.external is None else return_topic(self._topic)
+            self.delay_queues = DelayQueues(context.writer, self._settings, retry_topic, self._group)
             self.joined = True
             try:
                 await self._run_until_idle(context, member_list, count)
@@ -166,16 +165,32 @@ class Membership(PartitionSupervisor[Partition]):
                 await self._release_partitions()
                 self.delay_queues = None
 
-    async def _count_deletions(self, connection: Connection) -> int:
-        """Return how often the group was deleted from the topic to which its delayed retries return."""
-        topic = self._topic if self.external is None else return_topic(self._topic)
-        return await count_deletions(connection, self._settings, topic, self._group)
+    async def _confirm_declared_partitions(self, connection: Connection) -> int:
+        """Return the partition count that this process has declared if one lookup confirms it, or else 0."""
+        topic = self._topic
+        group = self._group
+        if self._declarations is None or self._declarations.is_lost(topic) or self.external is not None:
+            return 0
+        if not (count := self._declarations.partitions_of(topic, group)):
+            return 0
+
+        self._declarations.note_partitions(topic, count)
+        exchanges = (
+            members_exchange(topic, group),
+            partition_count_exchange(topic, group, count),
+            others_exchange(topic, group),
+        )
+        return count if await all_exchanges_exist(connection, self._settings, exchanges) else 0
 
     async def _count_or_restore_partitions(self, connection: Connection) -> int:
         """Return the group's partition count. If this process declared it and it is gone, declare it again first."""
         settings = self._settings
         topic = self._topic
         group = self._group
+        count = await self._confirm_declared_partitions(connection)
+        if count:
+            return count
+
         if await is_deleted(connection, settings, topic, group):
             detail = f"{self.label} was deleted; stop this worker, or restart it to declare the group again"
             raise BrokerUnavailable(settings.url, detail)

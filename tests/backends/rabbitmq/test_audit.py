@@ -5,16 +5,13 @@ States that would break the shared cluster, such as a node that is down, are inj
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import shlex
-import threading
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.error import HTTPError
 
@@ -34,6 +31,7 @@ from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from tests.backends.rabbitmq.conftest import deadline, declare, drain, message, settings_for
+from tests.backends.rabbitmq.management_proxy import management
 from tests.support.brokers import on_rabbitmq
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
@@ -183,8 +181,8 @@ async def test_missing_resources_and_wrong_bindings_are_reported(
 
 async def test_auditing_a_missing_topic_creates_nothing(rabbitmq: RabbitmqCluster, settings: RabbitmqSettings) -> None:
     topic = f"audit-{uuid.uuid4()}"
-    for management in (rabbitmq.management_url, f"http://{CLOSED_ADDRESS}", rabbitmq.management_url):
-        findings = await audit_topic(with_management(settings, management), topic)
+    for address in (rabbitmq.management_url, f"http://{CLOSED_ADDRESS}", rabbitmq.management_url):
+        findings = await audit_topic(with_management(settings, address), topic)
         assert summarize(findings) == {(RISKS, "declaration", "missing")}
         assert "app.declare()" in findings[0].fix
 
@@ -373,29 +371,6 @@ async def test_an_application_does_not_start_under_a_policy_that_removes_message
 
 
 # --- injected replies -------------------------------------------------------------------------------------------------
-
-
-@contextmanager
-def management(rabbitmq: RabbitmqCluster, change: Callable[[str, Any], Any]) -> Iterator[str]:
-    """Yield the URL of a proxy for the management API.
-
-    `change` gets the path and the real reply, and returns the reply to send: JSON data, a status code or raw text.
-    """
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            path = self.path.removeprefix("/api/")
-            reply = change(path, rabbitmq.call(path))
-            self.send_response(reply if isinstance(reply, int) else HTTPStatus.OK)
-            self.end_headers()
-            self.wfile.write(reply.encode() if isinstance(reply, str) else json.dumps(reply).encode())
-
-        def log_message(self, format: str, *args: object) -> None: ...
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
 
 
 def inject(start: str, **values: Any) -> Callable[[str, Any], Any]:

@@ -222,7 +222,7 @@ async def test_delayed_retries_of_a_deleted_group_become_dead_letters_and_block_
     second = timedelta(seconds=1)
     gone = f"gone-{time.time_ns()}"
     async with open_channel_pool(settings, "test") as pool:
-        delay_queues = DelayQueues(await pool.get(deadline()), settings)
+        delay_queues = DelayQueues(await pool.get(deadline()), settings, gone, "g")
         lost = [DelayedRetry(message(gone, f"{n}"), "g", f"g@{gone}/0", Attempts(2), second) for n in range(40)]
         assert all(await delay_queues.postpone(lost))
         await anyio.sleep(3)  # longer than their delay, so that they expire first
