@@ -15,7 +15,9 @@ from sqlalchemy import ClauseElement, Table, insert
 from sqlalchemy.schema import CreateIndex, CreateSchema, CreateTable
 
 from reliamq.app.metadata import metadata_for
-from reliamq.database import has_table, open_engine, permanent_errors
+from reliamq.database import has_table
+from reliamq.database.access import connect_for_reading
+from reliamq.database.pools import shared_engines
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
 from reliamq.idempotency import tables as idempotency
@@ -129,10 +131,11 @@ async def check_migrated(database: str, names: TableSettings, alias: str, featur
     tables += idempotency.metadata_for(names).sorted_tables
     tables += [table for table in feature_tables if not is_optional(table)]
 
-    async with open_engine(database) as engine:
-        with permanent_errors(engine.url):
-            async with engine.connect() as connection:
-                missing = [table.fullname for table in tables if not await connection.run_sync(has_table, table)]
+    async with (
+        shared_engines.use(database) as shared,
+        connect_for_reading(shared.engine, autocommit=True) as connection,
+    ):
+        missing = [table.fullname for table in tables if not await connection.run_sync(has_table, table)]
 
     if missing:
         raise ConfigurationError(
