@@ -12,7 +12,7 @@ import os
 import sys
 import sysconfig
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
@@ -32,9 +32,11 @@ from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
 from reliamq.telemetry.logs import enable_loggers
 
 __all__ = [
+    "InvalidApplication",
     "check_topic",
     "exiting_if_invalid",
     "find_memory_broker",
+    "import_beside_workers",
     "import_shared_app",
     "load_app",
     "load_app_to_change",
@@ -86,6 +88,22 @@ def import_shared_app(target: str) -> Reliamq:
             "use embedded:///file.db or a networked broker"
         )
     return app
+
+
+def import_beside_workers(target: str, stop_workers: Callable[[], None]) -> None:
+    """Import the application while workers do. Exit with code 2 if it also fails after `stop_workers`.
+
+    Concurrent imports can collide, for example if the application creates its own tables when it is imported.
+    """
+    with exiting_if_invalid():
+        try:
+            _import_app(target)
+        except InvalidApplication as error:
+            stop_workers()
+            try:
+                _import_app(target)
+            except InvalidApplication:
+                raise error from error.__cause__  # the second error may only be a result of the first
 
 
 def load_app_to_change(target: str) -> Reliamq:

@@ -19,10 +19,10 @@ import anyio
 import typer
 
 from reliamq.app import Internals, Reliamq
-from reliamq.cli.application import exiting_if_invalid, import_shared_app, log_to_stderr
+from reliamq.cli.application import InvalidApplication, import_shared_app, load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.garbage_collection import begin_startup, end_startup
-from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL
+from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL, fail
 from reliamq.cli.processes.gate import wait_at_gate
 from reliamq.cli.processes.reports import reporting_to
 from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, inherited_socket
@@ -136,12 +136,18 @@ def main(
 
 
 def _load(target: str, gate: int | None) -> Reliamq:
-    with exiting_if_invalid():
+    if gate is None:
+        return load_shared_app(target, is_server=True)
+
+    try:
         try:
             return import_shared_app(target)
         finally:
-            if gate is not None and not wait_at_gate(gate):
+            if not wait_at_gate(gate):
                 raise typer.Exit(EXIT_ERROR)  # the supervisor has reported the cause
+    except InvalidApplication as error:
+        # The supervisor's import has succeeded, so this one has probably collided with it, and a restart will work
+        fail(str(error), code=1)
 
 
 async def _wait_until_not_live(app: Reliamq) -> str:

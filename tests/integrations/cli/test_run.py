@@ -114,6 +114,25 @@ def test_the_supervisor_and_its_worker_import_the_application_at_the_same_time(f
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("loser", ["supervisor", "worker"])
+def test_an_import_that_collides_with_the_other_one_is_repeated(folder: Path, loser: str) -> None:
+    """An application may create its own tables when it is imported, which fails if two processes do so at once."""
+    with (folder / "orders.py").open("a") as file:
+        file.write(f"""{WAITING_FOR_BOTH_IMPORTS}
+import sys
+is_worker = any(argument.startswith("--supervisor=") for argument in sys.argv)
+if is_worker == {loser == "worker"} and not Path("collided").exists():
+    Path("collided").touch()
+    raise RuntimeError("the table exists already")
+""")
+
+    with running_worker(folder):
+        wait_until(lambda: "consuming from" in log_of(folder))
+
+    assert (folder / "collided").exists()
+
+
+@pytest.mark.full
 def test_a_failed_import_is_reported_once_and_leaves_no_process(run: Run, folder: Path) -> None:
     with (folder / "orders.py").open("a") as file:
         file.write(f"{WAITING_FOR_BOTH_IMPORTS}raise ValueError('no such model')\n")

@@ -56,7 +56,9 @@ def relay(
 
     if ui is not None:
         command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
-        supervise(load_app, command, 0, relay=True, ui=ui, metrics=metrics, health=health, health_file=health_file)
+        supervise(
+            target, load_app, command, 0, relay=True, ui=ui, metrics=metrics, health=health, health_file=health_file
+        )
 
     begin_startup()
     app = load_app()

@@ -71,7 +71,9 @@ def run(
         *(f"--group={name}" for name in groups or ()),
         *(f"--topic={name}" for name in topics or ()),
     ]
-    supervise(load_app, command, workers, relay=relay, ui=ui, metrics=metrics, health=health, health_file=health_file)
+    supervise(
+        target, load_app, command, workers, relay=relay, ui=ui, metrics=metrics, health=health, health_file=health_file
+    )
 
 
 def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:

@@ -84,11 +84,12 @@ class SupervisedChild:
         self._signals_sent = len(ESCALATION) - 1
         self.stop(len(ESCALATION))
 
-    def kill_and_wait(self) -> None:
-        """Kill the process, if there is one, and wait for its exit."""
+    def discard(self) -> None:
+        """Kill the process, if there is one, and wait for its exit, which is not reported."""
         self.kill()
         if self.process is not None:
             self.process.wait()
+            self.process = None
 
     def replace(self) -> None:
         """Stop the process gracefully, and start the next one without a delay."""

@@ -59,6 +59,7 @@ def worker_command(
 
 
 def supervise(
+    target: str,
     load_app: Callable[[], Reliamq],
     command: list[str],
     workers: int,
@@ -71,7 +72,7 @@ def supervise(
 ) -> NoReturn:
     """Open all ports, run a `WorkerPool`, and exit with its code. The options are those of `reliamq run`.
 
-    `load_app` imports and checks the application, and sets up logging. The workers import it meanwhile.
+    The workers import `target` while this process does. `load_app` then checks it, and sets up logging.
     """
     begin_startup()
     is_monitored = any(option is not None for option in (metrics, health, health_file))
@@ -80,8 +81,10 @@ def supervise(
 
     with ExitStack() as stack:
         with pool.preloading():
+            from reliamq.cli.application import import_beside_workers
             from reliamq.cli.processes.monitoring import monitor_in_thread, parse_address, start_monitoring
 
+            import_beside_workers(target, pool.discard_processes)
             app = load_app()
             start_monitoring(collector.health, metrics, health, health_file)
             if ui is not None:
@@ -128,21 +131,25 @@ class WorkerPool(Supervisor):
     @contextmanager
     def preloading(self) -> Iterator[None]:
         """Start the processes, which only import the application during the block. They are killed if it fails."""
-        started: dict[SupervisedChild, int] = {}
         with closed_gate(len(self._children)) as gate:
             try:
                 for child in self._children:
                     with suppress(OSError):  # `run` tries again, and reports the error
-                        started[child] = self._spawn(child, gate=gate)
+                        self._spawn(child, gate=gate)
                 yield
                 self._handle_signals()
             except BaseException:
-                for child in started:
-                    child.kill_and_wait()
+                self.discard_processes()
                 raise
 
-        for child, pid in started.items():
-            self._log_start(child, pid)
+        for child in self._children:
+            if child.process is not None:
+                self._log_start(child, child.process.pid)
+
+    def discard_processes(self) -> None:
+        """Kill the processes of `preloading`. `run` starts new ones."""
+        for child in self._children:
+            child.discard()
 
     def add_dashboard(self, listener: socket.socket) -> None:
         """Also serve the dashboard, on this socket. Its failures never affect the other processes."""
