@@ -5,14 +5,14 @@ that do not divide evenly with the oldest consumers, which belong to the same wo
 leader plans those spare partitions for all its subscriptions. Workers with the same subscriptions make the same plan.
 
 Only the leader assigns, so differing plans cost balance but never leave a partition with two owners or none. The
-protocol stays `sticky`, with the worker's name appended to its data, where released versions ignore it.
+protocol stays `sticky`, with the claim and the worker's name appended to its data, where released versions ignore them.
 """
 
 from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from aiokafka.cluster import ClusterMetadata
@@ -21,45 +21,82 @@ from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, Cons
 
 from reliamq.parts.rendezvous import choose_workers
 from reliamq_kafka.catalog.declarations import Declarations
+from reliamq_kafka.consuming.cooperation import Claim, Terms, holders_of, respect_claims
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id
 
 __all__ = ["Workload", "sticky_assignor"]
 
+CLAIM_PREFIX = b"reliamq claim:"
 NAME_PREFIX = b"reliamq worker:"
 Members = Mapping[str, ConsumerProtocolMemberMetadata]
 
 
-def sticky_assignor(workload: Workload | None, topic: str, group: str) -> type:
-    """Return the assignor for one consumer. aiokafka keeps an assignor's state in its class."""
+def sticky_assignor(
+    workload: Workload | None,
+    topic: str,
+    group: str,
+    claim: Callable[[], Claim] = Claim,
+    on_terms: Callable[[Terms | None], None] = lambda terms: None,
+) -> type:
+    """Return the assignor for one consumer. aiokafka keeps an assignor's state in its class.
+
+    Args:
+        workload: All subscriptions of this worker.
+        topic: The topic.
+        group: The name of the group.
+        claim: Returns the claim for each attempt to join.
+        on_terms: Gets the terms of each assignment, or None if the leader is a released version.
+    """
 
     class Assignor(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
-        member_assignment = ()  # with None, the first join would have no data to append the name to
+        member_assignment = ()  # with None, the first join would have no data to append to
 
         @classmethod
         def metadata(cls, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
             metadata = super().metadata(topics)
+            metadata.user_data += CLAIM_PREFIX + claim().model_dump_json().encode()
             if workload is not None:
                 metadata.user_data += NAME_PREFIX + workload.name
             return metadata
 
         @classmethod
+        def on_assignment(cls, assignment: ConsumerProtocolMemberAssignment) -> None:
+            super().on_assignment(assignment)
+            on_terms(Terms.model_validate_json(assignment.user_data) if assignment.user_data else None)
+
+        @classmethod
         def assign(cls, cluster: ClusterMetadata, members: Members) -> object:
             partitions = cluster.partitions_for_topic(topic) or ()
-            quotas = workload and workload.quotas(group_id(topic, group), len(partitions), members)
-            if not quotas:
-                return super().assign(cluster, members)
+            claims = _claims_of(members)
+            holders = holders_of(claims, partitions)
 
-            owned = {
-                member: [part.partition for part in cls.parse_member_metadata(metadata).partitions]
-                for member, metadata in members.items()
-            }
+            owned = {}
+            for member, metadata in members.items():
+                previous = [part.partition for part in cls.parse_member_metadata(metadata).partitions]
+                owned[member] = [number for number, holder in holders.items() if holder == member]
+                owned[member] += sorted(set(previous) - holders.keys())
+
+            quotas = workload and workload.quotas(group_id(topic, group), len(partitions), members)
+            targets = _fill(quotas or _even_quotas(len(partitions), owned), owned, partitions)
+            assignments = respect_claims(targets, holders, is_cooperative=len(claims) == len(members))
             return {
-                member: ConsumerProtocolMemberAssignment(cls.version, [(topic, numbers)] if numbers else [], b"")
-                for member, numbers in _fill(quotas, owned, partitions).items()
+                member: ConsumerProtocolMemberAssignment(
+                    cls.version, [(topic, numbers)] if numbers else [], terms.model_dump_json().encode()
+                )
+                for member, (numbers, terms) in assignments.items()
             }
 
     return Assignor
+
+
+def _claims_of(members: Members) -> dict[str, Claim]:
+    """Return the claims by member. Released versions send none."""
+    texts = {
+        member: (data.user_data or b"").partition(NAME_PREFIX)[0].partition(CLAIM_PREFIX)[2]
+        for member, data in members.items()
+    }
+    return {member: Claim.model_validate_json(text) for member, text in texts.items() if text}
 
 
 class Workload:
@@ -103,14 +140,21 @@ class Workload:
         return {member: partitions // len(workers) + (name in spares[group]) for member, name in names.items()}
 
 
+def _even_quotas(partitions: int, owned: Mapping[str, Collection[int]]) -> dict[str, int]:
+    """Divide the partitions evenly. The spare ones stay with the members that own the most."""
+    members = sorted(owned, key=lambda member: (-len(owned[member]), member))
+    quota, spares = divmod(partitions, len(members))
+    return {member: quota + (index < spares) for index, member in enumerate(members)}
+
+
 def _fill(
-    quotas: Mapping[str, int], owned: Mapping[str, Iterable[int]], partitions: Iterable[int]
+    quotas: Mapping[str, int], owned: Mapping[str, Sequence[int]], partitions: Iterable[int]
 ) -> dict[str, list[int]]:
-    """Give each member its quota of partitions, with as many of its previous ones as possible."""
+    """Give each member its quota of partitions, with as many of its previous ones as possible, in their order."""
     free = set(partitions)
     assigned = {}
     for member, quota in quotas.items():
-        assigned[member] = sorted(free.intersection(owned[member]))[:quota]
+        assigned[member] = [number for number in owned[member] if number in free][:quota]
         free.difference_update(assigned[member])
 
     for member, numbers in assigned.items():

@@ -89,16 +89,36 @@ class OffsetCommitter:
         self._expected: dict[int, set[tuple[int, str] | None]] = {}
         self._verified_connection: object = None
         self._verifying = asyncio.Lock()
+        self._writing = asyncio.Lock()
 
     def attach(self, consumer: Consumer) -> None:
         """Commit through a consumer that has just joined the group."""
         consumer.commit_connection = lambda: self._verified_connection
         self.consumer = consumer
 
-    def expect(self, partition: int, commit: tuple[int, str] | None) -> None:
-        """Remember the stored offset and metadata from which a partition's new window starts."""
+    def expect(self, partition: int, commit: tuple[int, str] | None, connection: object) -> None:
+        """Remember the stored offset and metadata from which a partition's new window starts.
+
+        Args:
+            partition: The number of the partition.
+            commit: The offset and metadata.
+            connection: The consumer's connection to the coordinator before they were read.
+        """
         self._expected[partition] = {commit}
-        self._verified_connection = None
+        if connection is not self._verified_connection:
+            self._verified_connection = None
+
+    async def suspend(self) -> None:
+        """Hold back further commits until `resume`, and wait for the one in flight."""
+        # A commit behind a JoinGroup request has an outdated generation, which costs the consumer its partitions.
+        self.allowed.clear()
+        async with self._writing:
+            pass
+
+    def resume(self, generation: int) -> None:
+        """Commit in this generation of the group."""
+        self.generation = generation
+        self.allowed.set()
 
     async def verify(self) -> None:
         """If the coordinator connection is new, reopen the partitions whose stored offsets have changed.
@@ -163,13 +183,15 @@ class OffsetCommitter:
         try:
             while True:
                 await self._requested.wait()
-                await self.allowed.wait()
+                while not self.allowed.is_set():
+                    await self.allowed.wait()
                 self._requested.clear()
 
                 count = len(self._waiting)
                 error = None
                 try:
-                    await self._write()
+                    async with self._writing:
+                        await self._write()
                 except (MembershipLost, BrokerUnavailable) as failure:
                     error = failure
                 except Exception as failure:  # a bug here or in aiokafka; callers must not wait forever
@@ -206,7 +228,7 @@ class OffsetCommitter:
         windows = dict(self._windows)
         clean = self.clean
         progress = {
-            number: replace(window.progress(now(), closing=clean), anchor=self._anchor(number))
+            number: replace(window.progress(now(), closing=clean or window.retiring), anchor=self._anchor(number))
             for number, window in windows.items()
         }
         versions = {number: window.version for number, window in windows.items()}

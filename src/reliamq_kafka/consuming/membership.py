@@ -1,8 +1,11 @@
 """One consumer's membership in a consumer group: joining, rebalancing, fetching and leaving.
 
 Each assigned partition has a window, which decides which records may be delivered. Nothing is delivered from a
-partition that belongs to another consumer. Progress is committed before a partition is revoked. If the partition comes
-back without another owner in between, its window is kept. Leases and settlements are handled by the subscription.
+partition that belongs to another consumer. Progress is committed before a partition is released. Leases and settlements
+are handled by the subscription.
+
+A rebalance is normally cooperative, and stops only the partitions that move. An eager one stops all partitions, and
+keeps the window of each that comes back without another owner in between.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -19,6 +22,15 @@ import aiokafka
 from aiokafka import TopicPartition
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
+from reliamq.parts._revocation import (
+    LONG_JOB_SECONDS,
+    cancel_revocation,
+    has_long_job,
+    is_drained,
+    is_paused,
+    is_revoked,
+    revoke,
+)
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
@@ -31,6 +43,7 @@ from reliamq_kafka.catalog.deletions import DeletionReader
 from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
+from reliamq_kafka.consuming.cooperation import Claim, Terms
 from reliamq_kafka.consuming.quiet import QuietFetches
 from reliamq_kafka.consuming.read_ahead import ReadAhead
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
@@ -40,6 +53,7 @@ from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
 from reliamq_kafka.wire.group_consumers import (
     call_with_timeout,
+    check_rebalance_time,
     create_group_consumer,
     fetch,
     join_group,
@@ -47,7 +61,15 @@ from reliamq_kafka.wire.group_consumers import (
     pause_and_resume,
 )
 from reliamq_kafka.wire.private.consumer import Consumer
-from reliamq_kafka.wire.private.coordinator import generation_of, observe_heartbeats
+from reliamq_kafka.wire.private.coordinator import (
+    coordinator_connection,
+    generation_of,
+    member_id_of,
+    observe_heartbeats,
+    poll_during_rebalances,
+    request_rejoin,
+    suspend_polls,
+)
 from reliamq_kafka.wire.private.fetching import known_positions
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
@@ -88,24 +110,67 @@ class _Opened:
 
 
 class _Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the client has no types
-    """Forwards a consumer's rebalance callbacks to its membership."""
+    """Forwards the rebalance callbacks of one consumer and its assignor to its membership.
 
-    def __init__(self, membership: Membership, consumer: Consumer) -> None:
-        self._consumer = consumer
+    Attributes:
+        terms: Those of the latest assignment, or None if its leader is a released version.
+        member_id: The id under which the consumer has served its partitions without interruption, if it has.
+        joining_since: When the running cooperative rebalance began, in monotonic seconds.
+        has_joined: Set when that rebalance ends.
+        leaving: Whether the consumer is leaving its group, so that its last commit must not be blocked.
+        has_left: Whether further callbacks are ignored.
+    """
+
+    consumer: Consumer
+
+    def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self.leaving = False  # the consumer is leaving its group, so its last commit must not be blocked
-        self.has_left = False  # further callbacks are ignored
+        self._had_moves = False
+        self.terms: Terms | None = None
+        self.member_id: str | None = None
+        self.joining_since: float | None = None
+        self.has_joined = asyncio.Event()
+        self.leaving = False
+        self.has_left = False
+
+    @property
+    def is_continuous(self) -> bool:
+        """Whether no other consumer can have been given this consumer's partitions."""
+        return bool(self.member_id) and self.member_id == member_id_of(self.consumer)
+
+    @property
+    def revoked(self) -> frozenset[int]:
+        """The assigned partitions that are to move."""
+        return frozenset() if self.terms is None else self.terms.revoked
+
+    def claim(self) -> Claim:
+        return Claim() if self.has_left else self._membership.claim(self)
+
+    def on_terms(self, terms: Terms | None) -> None:
+        self._had_moves = self.terms is not None and self.terms.has_moves
+        self.terms = terms
 
     async def on_partitions_revoked(self, revoked: Collection[TopicPartition]) -> None:
-        if not self.has_left:
-            await self._membership.on_revoked(self)
+        if self.has_left:
+            return
+
+        if self.is_continuous and self.terms is not None and self.terms.is_cooperative and not self.leaving:
+            self.joining_since = time.monotonic()
+            self.has_joined.clear()
+            await self._membership.release_drained(self)
+        else:
+            await self._membership.release_all(self)
 
     async def on_partitions_assigned(self, assigned: Collection[TopicPartition]) -> None:
-        # Requests about a log queue behind a fetch on the same connection, which may be waiting for records. So fetch
-        # nothing until these partitions have windows.
-        self._consumer.pause(*assigned)
-        if not self.has_left:
-            self._membership.on_assigned(assigned)
+        self.joining_since = None
+        self.has_joined.set()
+        self.consumer.pause(*assigned)  # until the fetch task has opened the new ones
+        if self.has_left:
+            return
+
+        self._membership.on_assigned(self, {part.partition for part in assigned})
+        if self.terms is not None and self.terms.is_cooperative and self.terms.has_moves and not self._had_moves:
+            request_rejoin(self.consumer)  # the second rebalance would otherwise wait for this consumer's heartbeat
 
 
 class Membership(Presence):
@@ -113,7 +178,7 @@ class Membership(Presence):
 
     Attributes:
         windows: The window of each assigned partition, by number.
-        rebalancing: True from the revocation of the partitions until the new assignment is opened. No message may be
+        rebalancing: True from the start of an eager rebalance until the new assignment is opened. No message may be
             delivered or started meanwhile.
         assignments: How many assignments the consumer has received.
         settled: Set whenever a delivery ends.
@@ -144,6 +209,7 @@ class Membership(Presence):
         self.read_ahead: ReadAhead | None = None
         self._should_poll = asyncio.Event()
         self._deletions = DeletionReader(admin, settings)
+        self._listener = _Listener(self)
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
         self._restore_at = 0.0
@@ -158,7 +224,8 @@ class Membership(Presence):
     def is_cut_off(self) -> bool:
         """Whether heartbeats have gone unanswered for longer than a failover of the coordinator takes."""
         silent_seconds = time.monotonic() - self._heartbeat_at
-        return not self.rebalancing and silent_seconds > UNREADY_SESSIONS * self._settings.session_timeout_seconds
+        is_joining = self.rebalancing or self._listener.joining_since is not None  # no heartbeats are sent then
+        return not is_joining and silent_seconds > UNREADY_SESSIONS * self._settings.session_timeout_seconds
 
     def _record_heartbeat(self, sent_at: float) -> None:
         if sent_at > self._heartbeat_at + self._settings.session_timeout_seconds:
@@ -180,8 +247,10 @@ class Membership(Presence):
         """Join the group, fetch records until `is_idle` says that the worker needs none, and leave the group."""
         await self._check_for_deletion()
 
-        consumer = self._new_consumer()
-        listener = _Listener(self, consumer)
+        listener = _Listener(self)
+        consumer = self._new_consumer(listener)
+        listener.consumer = consumer
+        self._listener = listener
         account = buffer_account()
         try:
             self.read_ahead = ReadAhead(
@@ -212,10 +281,12 @@ class Membership(Presence):
             )
         self.predecessor = deleted
 
-    def _new_consumer(self) -> Consumer:
-        assignor = sticky_assignor(self._workload, self._topic, self._name)
+    def _new_consumer(self, listener: _Listener) -> Consumer:
+        assignor = sticky_assignor(self._workload, self._topic, self._name, listener.claim, listener.on_terms)
         name = self._settings.member_name
-        return create_group_consumer(self._admin, self._settings, self._group, assignor, group_instance_id=name)
+        consumer = create_group_consumer(self._admin, self._settings, self._group, assignor, group_instance_id=name)
+        poll_during_rebalances(consumer)
+        return consumer
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
         """Convert a record to a window entry."""
@@ -225,6 +296,7 @@ class Membership(Presence):
         fast_until = -math.inf
         while not self.is_idle():
             self._should_poll.clear()
+            self._check_rebalance(self._listener)
             await self._check_for_rollback()
             if self._unopened is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._unopened)
@@ -239,9 +311,10 @@ class Membership(Presence):
             wait = FAST_POLL_SECONDS if time.monotonic() < fast_until else WAIT_SECONDS
             read_ahead.wait_seconds = wait
 
+            is_steady = all(should_fetch.values()) and self._unopened is None and not self._listener.revoked
             if await self._poll(consumer, read_ahead):
                 read_ahead.update(is_starved=False)
-            elif wait == WAIT_SECONDS and all(should_fetch.values()) and self._unopened is None and self._busy:
+            elif wait == WAIT_SECONDS and is_steady and self._busy:
                 # The worker has a request open, so the consumer cannot become idle sooner, except through `abandon`.
                 await wait_for_event(self._should_poll, IDLE_SECONDS)
             else:
@@ -321,26 +394,74 @@ class Membership(Presence):
 
     async def _leave(self, consumer: Consumer, listener: _Listener) -> None:
         self.rebalancing = True
-        self._unopened = None
         listener.leaving = True
-        await self._commit_all()
+        if listener.joining_since is not None and self.windows:  # no commit is possible before the rebalance ends
+            await wait_for_event(listener.has_joined, SETTLE_SECONDS)
+
+        if listener.joining_since is None:
+            await self._commit_all()
+        else:
+            self._warn_of_redelivery(self.windows.values(), "the group is rebalancing")
+        self._unopened = None
         self._drop(list(self.windows))
         self.commits.consumer = None
+        self.commits.allowed.set()
         listener.has_left = True
         await close_in_time(leave(consumer), f"the consumer in group {self._group}")
 
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    async def on_revoked(self, listener: _Listener) -> None:
-        """Wait for running handlers, with a timeout, and commit before the partitions are revoked (C3).
+    def _check_rebalance(self, listener: _Listener) -> None:
+        """Start a rebalance if a revoked partition has drained. Raise `BrokerUnavailable` if one does not end."""
+        if listener.joining_since is not None:
+            check_rebalance_time(self._settings, self._group, listener.joining_since)
+        elif not self.rebalancing and any(map(self._is_drained, listener.revoked)):
+            request_rejoin(listener.consumer)
 
-        Args:
-            listener: The caller, which knows whether its consumer is leaving the group.
-        """
-        # Keep all windows until the new assignment shows which partitions stay.
+    def _is_drained(self, number: int) -> bool:
+        return number not in self.windows or is_drained(self.windows[number])
+
+    async def release_drained(self, listener: _Listener) -> None:
+        """Prepare a cooperative rebalance: commit and drop the revoked partitions, unless a handler still runs (C3)."""
+        deadline = time.monotonic() + LONG_JOB_SECONDS
+        while any(is_paused(window) and not is_drained(window) for window in self.windows.values()):
+            self.settled.clear()
+            if time.monotonic() >= deadline:
+                break
+            await wait_for_event(self.settled, deadline - time.monotonic())
+
+        if drained := [window for window in self.windows.values() if is_drained(window)]:
+            for window in drained:
+                window.release_all()
+                window.retiring = True
+            await self._commit_last(drained)
+
+            numbers = [window.number for window in drained]
+            self._drop(numbers)
+            pause_and_resume(listener.consumer, self._topic, dict.fromkeys(numbers, False))
+        await self.commits.suspend()
+
+    def claim(self, listener: _Listener) -> Claim:
+        """Return the partitions that this consumer goes on serving while it joins."""
+        if not listener.is_continuous:
+            self._interrupt(listener)
+            return Claim(generation=generation_of(listener.consumer))
+
+        windows = sorted(self.windows.values(), key=lambda window: (is_revoked(window), not has_long_job(window)))
+        numbers = *(window.number for window in windows), *(self._unopened or ())
+        return Claim(generation=generation_of(listener.consumer), partitions=numbers)
+
+    def _interrupt(self, listener: _Listener) -> None:
+        """Stop serving all partitions. Their windows are kept until the new assignment shows which of them stay."""
+        listener.member_id = None
+        suspend_polls(listener.consumer)
         self.rebalancing = True
         self._unopened = None
         self.changed.set()
+
+    async def release_all(self, listener: _Listener) -> None:
+        """Prepare an eager rebalance: wait for running handlers, with a timeout, and commit (C3)."""
+        self._interrupt(listener)
         await self._wait_for_handlers()
         if not listener.has_left:
             await self._commit_all()
@@ -363,41 +484,72 @@ class Membership(Presence):
         # If a handler is still running, the next owner treats its record as if this consumer had crashed.
         self.commits.clean = self.stopping or not self.handed()
         self.commits.allowed.set()
-        has_uncommitted = any(window.written < window.version for window in self.windows.values())
         try:
             if self.windows:
-                await self.commits.commit()
-        except (MembershipLost, BrokerUnavailable) as error:
-            if has_uncommitted:
-                text = "group %s: the final offset commit failed; some messages may be redelivered: %r"
-                logger.warning(text, self._group, error)
-            self._drop(list(self.windows))
+                await self._commit_last(list(self.windows.values()))
         finally:
             self.commits.clean = False
 
-    def on_assigned(self, assigned: Collection[TopicPartition]) -> None:
+    async def _commit_last(self, windows: Collection[PartitionWindow]) -> None:
+        """Commit before these partitions are released. If that fails, drop them."""
+        try:
+            await self.commits.commit()
+        except (MembershipLost, BrokerUnavailable) as error:
+            self._warn_of_redelivery(windows, repr(error))
+            self._drop([window.number for window in windows])
+
+    def _warn_of_redelivery(self, windows: Iterable[PartitionWindow], cause: str) -> None:
+        if any(window.written < window.version for window in windows):
+            text = "group %s: the final offset commit failed; some messages may be redelivered: %s"
+            logger.warning(text, self._group, cause)
+
+    def on_assigned(self, listener: _Listener, assigned: set[int]) -> None:
         """Record the new assignment."""
-        # The fetch task opens the windows later, because heartbeats are blocked while this callback runs.
-        self.rebalancing = True
         self.assignments += 1
-        self._unopened = [part.partition for part in assigned]
+        if listener.terms is None or (self.windows and not listener.is_continuous):
+            listener.member_id = None
+            self.rebalancing = True
+            self._unopened = list(assigned)
+        else:
+            self._keep_serving(listener, assigned)
+
+        # The fetch task opens the windows later, because heartbeats are blocked while this callback runs.
         self._restore_at = 0.0
         self._should_poll.set()
         self._record_heartbeat(time.monotonic())
+
+    def _keep_serving(self, listener: _Listener, assigned: set[int]) -> None:
+        self._drop(self.windows.keys() - assigned)
+        self._detector.forget_others(assigned)
+        for number, window in self.windows.items():
+            listener.consumer.seek(TopicPartition(self._topic, number), window.position)
+            if number in listener.revoked:
+                revoke(window)
+            else:
+                cancel_revocation(window)
+
+        unopened = assigned - self.windows.keys() - listener.revoked
+        if unopened != set(self._unopened or ()):  # otherwise a running `_restore` stays valid
+            self._unopened = list(unopened) or None
+
+        listener.member_id = member_id_of(listener.consumer)
+        self.rebalancing = listener.leaving
+        self.commits.resume(generation_of(listener.consumer))
 
     async def _restore(self, consumer: Consumer, unopened: Collection[int]) -> None:
         """Give each partition a window: its old one if it has had no other owner meanwhile, otherwise a new one."""
         self._restore_at = time.monotonic() + METADATA_RETRY_SECONDS
         generation = generation_of(consumer)
+        connection = coordinator_connection(consumer)
         commits = await self._admin.commits(self._group, self._topic, list(unopened), stable=True) if unopened else {}
         # The stored commit is still this consumer's own, so these windows are up to date.
         retained = {number for number in unopened if self.commits.wrote(number, commits.get(number))}
         opened = await self._open_windows(set(unopened) - retained, commits)
-        if self._unopened is not unopened or generation != generation_of(consumer):  # another rebalance has begun
+        if self._unopened is not unopened or (self.rebalancing and generation != generation_of(consumer)):  # outdated
             return
 
         windows = {number: partition.window for number, partition in opened.items()}
-        if self.rebalancing:  # this is a new assignment
+        if self.rebalancing:  # this is the assignment after an eager rebalance
             self._drop([number for number in self.windows if number not in retained])
             # If such a partition came back much later, its old anchor would report a loss that is long repaired.
             self._detector.forget_others(unopened)
@@ -409,19 +561,25 @@ class Membership(Presence):
                 self.windows[number] = window
                 if number in opened:
                     self._detector.follow(number, opened[number].anchor)
-                    self.commits.expect(number, opened[number].commit)
+                    self.commits.expect(number, opened[number].commit, connection)
 
         # Partitions without a leader are retried later.
         self._unopened = [number for number in unopened if number not in self.windows] or None
-        self.rebalancing = False
-        self.commits.generation = generation
-        self.commits.allowed.set()
+        if self.rebalancing:
+            self._end_eager_rebalance(generation)
 
         # Commit on partitions that have no offset yet, such as added ones, so that an audit finds the group there.
         if len(commits) < len(unopened):
             # Wait first: the coordinator may not know the new partitions yet, and would refuse the commit.
             asyncio.get_running_loop().call_later(METADATA_RETRY_SECONDS, self.commits.request)
         self.changed.set()
+
+    def _end_eager_rebalance(self, generation: int) -> None:
+        for window in self.windows.values():
+            cancel_revocation(window)
+        self._listener.member_id = member_id_of(self._listener.consumer)
+        self.rebalancing = False
+        self.commits.resume(generation)
 
     async def _open_windows(
         self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]

@@ -64,6 +64,7 @@ class PartitionWindow(Window[Fetched]):
 
     Attributes:
         number: The number of the partition.
+        retiring: Whether the partition has drained, and its last commit has been requested.
         settled: Set whenever a delivery ends.
         position: The next offset to fetch.
         limit: The delivery limit. Only records below it are delivered, and a commit raises it.
@@ -71,8 +72,6 @@ class PartitionWindow(Window[Fetched]):
         is_crowded: Whether the last `take` held back new records because their attempts might not fit into a commit.
         written: The window's `version` at the last commit. The version grows whenever a delivery ends.
     """
-
-    retiring = False  # a rebalance revokes all partitions at once, which the membership tracks
 
     def __init__(
         self,
@@ -84,6 +83,7 @@ class PartitionWindow(Window[Fetched]):
     ) -> None:
         super().__init__()
         self.number = number
+        self.retiring = False
         self.settled = settled or asyncio.Event()
         self._group = group
         self.position = restored.offset

@@ -23,16 +23,16 @@ LOGGERS = (
     "aiokafka.producer.sender",
 )
 """A logger's filters do not apply to its children, so each is named."""
-ASSIGNOR_LOGGER = "aiokafka.coordinator.assignors.sticky.sticky_assignor"
+COORDINATOR_LOGGER = "aiokafka.consumer.group_coordinator"
+REBALANCE_NOTICE = "Heartbeat failed for group %s because it is rebalancing"
 
 
-def _is_not_about_former_owner(record: logging.LogRecord) -> bool:
-    """Drop a false alarm: a consumer that rejoins after a timeout names its former partitions, but has lost them."""
-    is_false_alarm = "is assigned to multiple consumers" in str(record.msg)
-    return not is_false_alarm or logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
+def _is_not_rebalance_notice(record: logging.LogRecord) -> bool:
+    """Drop a false alarm: this reply to a heartbeat is how Kafka announces every rebalance."""
+    return record.msg != REBALANCE_NOTICE or logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
 
 
 def limit_client_log() -> None:
     """Install the limit on aiokafka's loggers. Calling this again has no effect."""
+    logging.getLogger(COORDINATOR_LOGGER).addFilter(_is_not_rebalance_notice)
     limit_repeats(LOGGERS)
-    logging.getLogger(ASSIGNOR_LOGGER).addFilter(_is_not_about_former_owner)

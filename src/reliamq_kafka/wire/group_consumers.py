@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -22,7 +23,15 @@ from reliamq_kafka.wire.private.consumer import Consumer
 from reliamq_kafka.wire.private.coordinator import leave_group
 from reliamq_kafka.wire.private.fetching import check_fetching
 
-__all__ = ["call_with_timeout", "create_group_consumer", "fetch", "join_group", "leave", "pause_and_resume"]
+__all__ = [
+    "call_with_timeout",
+    "check_rebalance_time",
+    "create_group_consumer",
+    "fetch",
+    "join_group",
+    "leave",
+    "pause_and_resume",
+]
 
 T = TypeVar("T")
 HEARTBEATS_PER_SESSION = 20
@@ -158,6 +167,12 @@ async def call_with_timeout(settings: KafkaSettings, group: str, call: Coroutine
     if not finished:
         raise _rebalance_overdue(settings, group)
     return task.result()
+
+
+def check_rebalance_time(settings: KafkaSettings, group: str, began_at: float) -> None:
+    """Raise `BrokerUnavailable` if a rebalance that began at this monotonic time has outlasted any normal one."""
+    if time.monotonic() - began_at > _rebalance_limit(settings):
+        raise _rebalance_overdue(settings, group)
 
 
 def _rebalance_limit(settings: KafkaSettings) -> float:

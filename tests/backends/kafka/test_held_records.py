@@ -37,6 +37,7 @@ class Consumer:
         reader = Foreign(self._read, plain=True, is_prepared=self._is_prepared, prepare=self._prepare)
         admin: Any = SimpleNamespace(commits=self._commits)
         self.member = ExternalMembership(admin, read_settings("kafka://127.0.0.1:1", {}), "t", "g", reader)
+        self.member._listener.consumer = self
         self.member.windows |= {number: self.member._new_window(number, PartitionProgress(0, 0, 0)) for number in LOGS}
 
     async def _commits(self, *arguments: object, stable: bool = False) -> dict[int, tuple[int, str]]:
@@ -84,6 +85,8 @@ async def consumer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Consumer]:
 
     monkeypatch.setattr(external, "observe_offset_resets", lambda *_: None)
     monkeypatch.setattr(membership, "generation_of", lambda _: 1)
+    monkeypatch.setattr(membership, "member_id_of", lambda _: "member")
+    monkeypatch.setattr(membership, "coordinator_connection", lambda _: None)
     monkeypatch.setattr(membership, "fetch", fake.fetch)
     monkeypatch.setattr(membership, "pause_and_resume", lambda _, topic, wanted: fake.should_fetch.update(wanted))
     monkeypatch.setattr(
@@ -114,7 +117,7 @@ async def test_held_records_get_their_keys_when_the_schema_arrives(consumer: Con
 
 
 async def test_held_records_are_fetched_again_after_a_rebalance(consumer: Consumer) -> None:
-    consumer.member.on_assigned([TopicPartition("t", number) for number in LOGS])
+    consumer.member.on_assigned(consumer.member._listener, set(LOGS))
     await eventually(lambda: not consumer.member.rebalancing and consumer.positions[0] == 4 and consumer.waiting == 1)
     assert (consumer.keys(0), consumer.member.windows[0].position) == (b"a", 1)
 

@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
-from aiokafka import AIOKafkaConsumer
+from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.client import ConnectionGroup
+from aiokafka.consumer.subscription_state import SubscriptionState
 from aiokafka.protocol.group import LeaveGroupRequest
 
-__all__ = ["connect_to_coordinator", "coordinator_connection", "generation_of", "leave_group", "observe_heartbeats"]
+__all__ = [
+    "connect_to_coordinator",
+    "coordinator_connection",
+    "generation_of",
+    "leave_group",
+    "member_id_of",
+    "observe_heartbeats",
+    "poll_during_rebalances",
+    "request_rejoin",
+    "suspend_polls",
+]
 
 RECONNECT_SECONDS = 0.1
 
@@ -30,6 +41,34 @@ async def leave_group(consumer: AIOKafkaConsumer) -> None:
 def generation_of(consumer: AIOKafkaConsumer) -> int:
     """Return the generation of the consumer's group, which each rebalance increments."""
     return int(consumer._coordinator.generation)
+
+
+def member_id_of(consumer: AIOKafkaConsumer) -> str:
+    """Return the consumer's id in its group. It changes if the coordinator has removed the consumer."""
+    return str(consumer._coordinator.member_id)
+
+
+def request_rejoin(consumer: AIOKafkaConsumer) -> None:
+    """Make the consumer start a rebalance. This has no effect while it takes part in one."""
+    consumer._coordinator.request_rejoin()
+
+
+def poll_during_rebalances(consumer: AIOKafkaConsumer) -> None:
+    """Let polls return records while the group rebalances, and let an unchanged assignment keep its fetches."""
+    state = consumer._subscription
+    assign = state.assign_from_subscribed
+
+    def assign_if_changed(parts: Collection[TopicPartition]) -> None:
+        if state.reassignment_in_progress or set(parts) != state.assigned_partitions():
+            assign(parts)
+
+    state.assign_from_subscribed = assign_if_changed
+    state.begin_reassignment = lambda: None
+
+
+def suspend_polls(consumer: AIOKafkaConsumer) -> None:
+    """Make polls wait for the next assignment, despite `poll_during_rebalances`."""
+    SubscriptionState.begin_reassignment(consumer._subscription)
 
 
 def coordinator_connection(consumer: AIOKafkaConsumer) -> object | None:
