@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from functools import partial
 
 from reliamq.logkit import Extent, Note, Record
-from reliamq.logkit.combiner import Combiner
 from reliamq.logkit.fast_paths import FastPaths, for_each
 from reliamq.logkit.history import History, Truncation
+from reliamq.runtime.combiner import Combiner
 from reliamq.runtime.read_ahead import Account
 from reliamq.runtime.retrying import retry
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 import asyncpg
 
 from reliamq.logkit import Extent, Note, Record, Refused
-from reliamq.logkit.combiner import Combiner
 from reliamq.logkit.history import History
 from reliamq.parts.paging import PAGE
+from reliamq.runtime.combiner import Combiner
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements

@@ -5,8 +5,8 @@ from collections.abc import Hashable, Sequence
 from contextlib import nullcontext
 from typing import Any
 
-from reliamq.logkit.combiner import Combiner
 from reliamq.runtime.client_cache import in_maintenance_job
+from reliamq.runtime.combiner import Combiner
 from reliamq_postgresql.pool import Pool
 
 Row = tuple[Any, ...]

@@ -10,8 +10,8 @@ from operator import attrgetter
 from pydantic_core import from_json
 
 from reliamq.logkit import Extent, Log, Record
-from reliamq.logkit.combiner import Combiner
 from reliamq.logkit.fast_paths import FastPaths
+from reliamq.runtime.combiner import Combiner
 from reliamq.runtime.read_ahead import Account
 from reliamq_postgresql import statements
 from reliamq_postgresql.notifications import Notifier

@@ -19,6 +19,7 @@ from reliamq.deployment.state.admission import suspending_retired_groups
 from reliamq.outages import may_be_transient
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.retrying import retry
+from reliamq.runtime.sharing import keeping_alive
 from reliamq.runtime.tasks import finish_unless_stopped
 from reliamq.runtime.waits import Reason
 from reliamq.telemetry import otel
@@ -133,7 +134,7 @@ async def run_steps(entry: EntryPoint) -> bool:
         entry.app._health.add_startup(entry.health)
         entry.stack.callback(entry.app._health.remove_startup, entry.health)
 
-    async with entry.temporary:
+    async with keeping_alive(), entry.temporary:
         for step in (step for step in STEPS if entry.role in step.roles):
             waits.add(Reason.STARTUP_STEP, step.name)
             try:

@@ -9,18 +9,20 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar
 
 from reliamq.runtime.tasks import end_tasks, gather_all, run_shielded
 
-__all__ = ["Instance", "KeepAlive", "Shared"]
+__all__ = ["Instance", "KeepAlive", "Shared", "keep_during_startup", "keeping_alive"]
 
 Resource = TypeVar("Resource")
 Arguments = ParamSpec("Arguments")
 
 KEEP_ALIVE_SECONDS = 3600.0
+
+_startup = ContextVar["KeepAlive | None"]("reliamq startup", default=None)
 
 
 class Instance(Generic[Resource]):
@@ -183,3 +185,21 @@ class KeepAlive:
 
         del self._requested_at[oldest]
         return oldest
+
+
+@asynccontextmanager
+async def keeping_alive() -> AsyncIterator[None]:
+    """Surround a startup, whose steps would otherwise each open and close the same clients."""
+    keep_alive = KeepAlive()
+    token = _startup.set(keep_alive)
+    try:
+        yield
+    finally:
+        _startup.reset(token)
+        await keep_alive.aclose()
+
+
+async def keep_during_startup(instance: Instance[Any]) -> None:
+    """Keep an instance open until the startup ends, if the current task is part of one."""
+    if (keep_alive := _startup.get()) is not None:
+        await keep_alive.get(instance)

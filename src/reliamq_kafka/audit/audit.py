@@ -23,7 +23,7 @@ from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC, P
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, group_id
-from reliamq_kafka.wire.concurrency import map_concurrently
+from reliamq_kafka.wire.concurrency import MAX_READS, both, map_concurrently
 from reliamq_kafka.wire.progress import anchor_of
 
 __all__ = ["audit"]
@@ -44,7 +44,8 @@ async def audit(admin: Admin, settings: KafkaSettings, topics: Sequence[TopicSpe
         BrokerUnavailable: The cluster did not respond.
         NotPermitted: The user may not describe the topics or read the group table.
     """
-    access, _ = await admin.describe_access([GROUPS_TOPIC, *(spec.name for spec in topics)])
+    names = [GROUPS_TOPIC, *(spec.name for spec in topics)]
+    (access, _), brokers = await both(admin.describe_access(names), admin.brokers())
     missing = missing_acls(GROUPS_TOPIC, access[GROUPS_TOPIC], "Read")
     for spec in topics:
         missing += missing_acls(spec.name, access[spec.name], "Describe", "DescribeConfigs")
@@ -52,7 +53,7 @@ async def audit(admin: Admin, settings: KafkaSettings, topics: Sequence[TopicSpe
         raise not_permitted(settings, missing)
 
     durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
-    auditor = _Auditor(admin, settings, Audit(durability, **command_placeholders(settings)), await admin.brokers())
+    auditor = _Auditor(admin, settings, Audit(durability, **command_placeholders(settings)), brokers)
     await auditor.read_groups()
     return [*await auditor.audit_topics(topics), *await auditor.audit_cluster()]
 
@@ -125,7 +126,7 @@ class _Auditor:
     # --- a topic and its groups ------------------------------------------------------------------------------------
 
     async def audit_topics(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        results = await map_concurrently(self._audit_topic, topics)
+        results = await map_concurrently(self._audit_topic, topics, MAX_READS)
 
         # Keep the order of the report stable. A subject ends with its topic: "topic orders" or "group billing@orders".
         order = {spec.name: index for index, spec in enumerate(topics)}
@@ -162,9 +163,16 @@ class _Auditor:
 
     async def read_groups(self) -> None:
         """Read the ids of all consumer groups. Call this before the other methods."""
+        declared, listed = await both(self._declared_groups(), self._listed_groups())
+        self._declared = declared
+        self._groups = declared | listed
+
+    async def _declared_groups(self) -> set[str]:
         rows = await self._read(self._catalog.all(), f"topic {GROUPS_TOPIC}", "rows", "Read", tolerate_unavailable=True)
-        self._declared = {group.id for groups in (rows or {}).values() for group in groups}
-        self._groups = self._declared | (await self._read(self._admin.groups(), "group *", "names") or set())
+        return {group.id for groups in (rows or {}).values() for group in groups}
+
+    async def _listed_groups(self) -> set[str]:
+        return await self._read(self._admin.groups(), "group *", "names") or set()
 
     async def _check_groups(self, audit: Audit, spec: TopicSpec, partitions: Sequence[Partition]) -> None:
         """Add findings for groups, including those of other reliamq applications, that may miss messages of a topic."""
@@ -203,19 +211,34 @@ class _Auditor:
 
     async def audit_cluster(self) -> Sequence[Finding]:
         """Return the findings for reliamq's and Kafka's internal topics, the brokers, and this client's encryption."""
-        found: list[Finding] = []
-        for name, policy in {**POLICIES, OFFSETS_TOPIC: ""}.items():
-            if partitions := await self._partitions(name):
-                values = await self._topic_configs(name) if policy else {}  # the offsets topic uses broker configs
-                durability = self._cluster.durability
-                audit = check_topic(self._settings, name, durability, partitions, self._brokers, values, policy)
-                found += audit.findings
+        policies = {**POLICIES, OFFSETS_TOPIC: ""}
+        results, configs = await both(
+            map_concurrently(lambda name: self._audit_internal_topic(name, policies[name]), policies),
+            map_concurrently(self._broker_configs, self._brokers),
+        )
+        found = [finding for findings in results for finding in findings]
 
         self._check_brokers()
-        await self._check_broker_configs()
+        values = {
+            str(broker.number): read for broker, read in zip(self._brokers, configs, strict=True) if read is not None
+        }
+        await self._check_broker_configs(values)
         is_plain = self._settings.uses_sasl and not self._settings.tls
         self._cluster.check([rules.CLIENT], {"": {"tls": "off" if is_plain else "on"}}, of="this client")
         return [*found, *self._cluster.findings]
+
+    async def _audit_internal_topic(self, name: str, policy: str) -> Sequence[Finding]:
+        if not (partitions := await self._partitions(name)):
+            return ()
+
+        values = await self._topic_configs(name) if policy else {}  # the offsets topic uses broker configs
+        durability = self._cluster.durability
+        return check_topic(self._settings, name, durability, partitions, self._brokers, values, policy).findings
+
+    async def _broker_configs(self, broker: Broker) -> Mapping[str, object] | None:
+        request = self._admin.broker_settings(broker.number)
+        subject = f"broker {broker.number}"
+        return await self._read(request, subject, "settings", "DescribeConfigs", tolerate_unavailable=True)
 
     def _check_brokers(self) -> None:
         """Check the number of brokers, and that each has a `broker.rack`."""
@@ -227,14 +250,7 @@ class _Auditor:
             racks = {str(broker.number): {"broker.rack": broker.rack or "not configured"} for broker in self._brokers}
             self._cluster.check(rules.CLUSTER, racks, kind="broker", of=subject)
 
-    async def _check_broker_configs(self) -> None:
-        values: dict[str, Mapping[str, object]] = {}
-        for broker in self._brokers:
-            request = self._admin.broker_settings(broker.number)
-            subject = f"broker {broker.number}"
-            configs = await self._read(request, subject, "settings", "DescribeConfigs", tolerate_unavailable=True)
-            if configs is not None:
-                values[str(broker.number)] = configs
+    async def _check_broker_configs(self, values: Mapping[str, Mapping[str, object]]) -> None:
         if not values:
             return
 

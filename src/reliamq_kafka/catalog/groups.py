@@ -21,6 +21,7 @@ from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, open_writer
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, group_id
+from reliamq_kafka.wire.concurrency import both
 from reliamq_kafka.wire.consumers import bounded
 
 __all__ = ["DeclaredGroup", "DeletedGroup", "GroupTable", "retention_of"]
@@ -131,8 +132,10 @@ class GroupTable:
 
     async def of_each(self, topics: Sequence[str]) -> Mapping[str, Sequence[DeclaredGroup]]:
         """Like `of` for several topics, with one read of the table."""
-        rows = await self._table.rows(lambda key: b"@" in key)
-        access, _ = await self._admin.describe_access(topics)
+        if not topics:
+            return {}
+
+        rows, (access, _) = await both(self._table.rows(lambda key: b"@" in key), self._admin.describe_access(topics))
 
         found: dict[str, list[DeclaredGroup]] = {topic: [] for topic in topics}
         for row in rows:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from reliamq.spi import BrokerUnavailable, Confirmation, Outcome
 from reliamq_kafka.catalog.internal_topics import COMPACT_POLICY, create_internal_topic
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import Headers
@@ -89,19 +89,22 @@ class Table:
         Raises:
             BrokerUnavailable: The cluster did not respond, or reading stalled.
         """
-        first, end = await self._bounds()
-        await self._read_between(first, end, on_row)
+        if (log := await self._find_log()) is not None:
+            await self._read_between(log, log.first, log.end, on_row)
 
     async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
         """Yield the rows in pages, newest first, keeping only one page and the keys in memory. Raises as `read`."""
         # Going backward, the first record seen for a key decides, so rows can be yielded before the whole log is read.
         seen = set[bytes]()
         length = SCAN_OFFSETS
-        first, end = await self._bounds()
-        while end > first:
-            start = max(first, end - length)
+        if (log := await self._find_log()) is None:
+            return
+
+        end = log.end
+        while end > log.first:
+            start = max(log.first, end - length)
             records = list[Row]()
-            await self._read_between(start, end, records.append)
+            await self._read_between(log, start, end, records.append)
             last = {row.key: row for row in records if row.key not in seen}
             seen.update(last)
             yield [row for row in reversed(records) if last.get(row.key) is row and row.value is not None]
@@ -110,22 +113,20 @@ class Table:
             is_sparse = 2 * len(records) < SCAN_OFFSETS
             length = min(2 * length, MAX_SCAN_OFFSETS) if is_sparse else SCAN_OFFSETS
 
-    async def _bounds(self) -> tuple[int, int]:
-        """Return the log start offset and the high watermark."""
-        async with bounded(self._settings, f"looking for {self.name}"):
-            partitions = await self._admin.partitions(self.name, timeout=METADATA_DELAY_SECONDS)
-        if partitions is None:  # the table was never created, so it has no rows
-            return 0, 0
-
+    async def _find_log(self) -> Log | None:
+        """Return the table's log, or None if the table was never created."""
         async with bounded(self._settings, f"reading {self.name}"):
-            log = await self._admin.only_log(self.name)
-        return log.first, log.end
+            if logs := await self._admin.logs(self.name, [0]):
+                return logs[0]
+            if await self._admin.partitions(self.name, timeout=METADATA_DELAY_SECONDS) is None:
+                return None
+            return await self._admin.only_log(self.name)
 
-    async def _read_between(self, position: int, end: int, on_row: Callable[[Row], None]) -> None:
+    async def _read_between(self, log: Log, position: int, end: int, on_row: Callable[[Row], None]) -> None:
         """Call `on_row` with each record from the offset `position` up to, but excluding, `end`."""
         while position < end:  # the end is always reached: Kafka keeps the last record of a compacted topic
             async with bounded(self._settings, f"reading {self.name}"):
-                records, position = await self._admin.read_page(self.name, position, PAGE_BYTES)
+                records, position = await self._admin.read_page(log, position, PAGE_BYTES)
 
             for record in records:
                 if record.offset < end and record.key is not None:

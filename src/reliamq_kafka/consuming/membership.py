@@ -50,6 +50,7 @@ from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, n
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.anchors import Anchor
+from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
 from reliamq_kafka.wire.group_consumers import (
     call_with_timeout,
@@ -594,13 +595,16 @@ class Membership(Presence):
         group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
 
         opened = {}
-        for log in logs:
+
+        async def open_window(log: Log) -> None:
             try:
                 opened[log.partition] = await self._open(log, commits.get(log.partition), fetched[log.partition], group)
             except KafkaError as error:
                 if not error.retriable and not isinstance(error, OffsetOutOfRangeError):
                     raise
                 logger.info("group %s: cannot read partition %d yet; retrying: %r", self._group, log.partition, error)
+
+        await map_concurrently(open_window, logs)
         return opened
 
     async def _open(

@@ -45,6 +45,7 @@ from reliamq_kafka.delays.state import group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id
+from reliamq_kafka.wire.concurrency import both, map_concurrently
 from reliamq_kafka.wire.records import message_of, readable, record_of, time_of
 from reliamq_kafka.wire.shared_admin import shared_admin
 
@@ -211,8 +212,10 @@ async def _check_acls(admin: Admin, settings: KafkaSettings, topic: str, group: 
     """Raise `NotPermitted` if this user lacks an ACL to consume a topic in the consumer group with this id."""
     try:
         async with asyncio.timeout(settings.request_timeout_seconds):
-            access, cluster = await admin.describe_access([topic, DEAD_LETTERS_TOPIC, DELAYS_TOPIC])
-            may_join = {name: "Read" in await admin.group_operations(name) for name in (group, DELAYS_TOPIC)}
+            (access, cluster), operations = await both(
+                admin.describe_access([topic, DEAD_LETTERS_TOPIC, DELAYS_TOPIC]),
+                map_concurrently(admin.group_operations, (group, DELAYS_TOPIC)),
+            )
     except (KafkaError, OSError, BrokerUnavailable):  # the consumer waits for the cluster anyway
         return
 
@@ -220,7 +223,8 @@ async def _check_acls(admin: Admin, settings: KafkaSettings, topic: str, group: 
         return missing_acls_to_use(name, access[name], cluster, *needed)
 
     groups = {
-        name: [] if is_allowed else [MissingAcl(["Read"], f"group '{name}'")] for name, is_allowed in may_join.items()
+        name: [] if "Read" in allowed else [MissingAcl(["Read"], f"group '{name}'")]
+        for name, allowed in zip((group, DELAYS_TOPIC), operations, strict=True)
     }
     if missing := [*missing_on(topic, "Read"), *groups[group], *missing_on(DEAD_LETTERS_TOPIC, "Write")]:
         raise not_permitted(settings, missing)

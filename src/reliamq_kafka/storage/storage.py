@@ -57,9 +57,10 @@ from reliamq_kafka.catalog.topics import OVERHEAD_BYTES, check_partition_count
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.offsets import commit_initial_offsets
 from reliamq_kafka.wire.acls import ALL_OPERATIONS, TopicAccess
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, open_admin
-from reliamq_kafka.wire.concurrency import map_concurrently
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition
+from reliamq_kafka.wire.concurrency import MAX_CONCURRENCY, MAX_READS, both, map_concurrently
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["KafkaStorage", "open_storage"]
 
@@ -103,7 +104,9 @@ class KafkaStorage:
         await self._check_external([spec.name for spec in topics if spec.foreign is not None])
 
         replicated = any(_is_replicated(spec) for spec in topics)
-        if obstacle := await self._create_group_table(allow_fewer_replicas=not replicated):
+        if not access[GROUPS_TOPIC].exists and (
+            obstacle := await self._create_group_table(allow_fewer_replicas=not replicated)
+        ):
             return [obstacle]
 
         findings = list[Finding]()
@@ -111,11 +114,13 @@ class KafkaStorage:
             if not access[name].exists:
                 findings += await self._create_in_advance(name, allow_fewer_replicas=not replicated)
 
-        brokers = await self._admin.brokers()
-        if replicated:
-            async with bounded(self._settings, f"inspecting {GROUPS_TOPIC}", 2 * TIMEOUT_SECONDS):
-                findings += await self._audit_group_table(brokers, max(spec.durability for spec in topics))
-        findings += await self._declare_all(topics, brokers, [spec.name for spec in topics if access[spec.name].exists])
+        existing = [spec.name for spec in topics if access[spec.name].exists]
+        async with bounded(self._settings, f"reading {GROUPS_TOPIC}", 3 * TIMEOUT_SECONDS):
+            (brokers, table_findings), stored = await both(
+                self._inspect_cluster(topics), self._groups.of_each(existing)
+            )
+        findings += table_findings
+        findings += await self._declare_all(topics, brokers, stored)
 
         if self._declarations.table is None:
             async with bounded(self._settings, f"inspecting {GROUPS_TOPIC}"):
@@ -203,20 +208,24 @@ class KafkaStorage:
                     return [replace(_refused_by_policy(name, cause, IF_MISSING[name]), severity=Severity.RISKS)]
         return ()
 
-    async def _audit_group_table(self, brokers: Sequence[Broker], durability: Durability) -> Sequence[Finding]:
-        """Return the findings for the topic of the group table, given the durability that it requires."""
-        partitions = await self._admin.wait_for_leaders(GROUPS_TOPIC)
-        configs = await self._admin.topic_settings(GROUPS_TOPIC)
-        return check_topic(
-            self._settings, GROUPS_TOPIC, durability, partitions, brokers, configs, COMPACT_POLICY
-        ).findings
+    async def _inspect_cluster(self, topics: Sequence[TopicSpec]) -> tuple[Sequence[Broker], Sequence[Finding]]:
+        """Return the brokers, and the findings for the group table, which must be as durable as these topics."""
+        brokers = await self._admin.brokers()
+        if not any(map(_is_replicated, topics)):
+            return brokers, ()
+
+        durability = max(spec.durability for spec in topics)
+        partitions, configs = await self._inspect(GROUPS_TOPIC)
+        audit = check_topic(self._settings, GROUPS_TOPIC, durability, partitions, brokers, configs, COMPACT_POLICY)
+        return brokers, audit.findings
+
+    async def _inspect(self, topic: str) -> tuple[Sequence[Partition], Mapping[str, str]]:
+        return await both(self._admin.wait_for_leaders(topic), self._admin.topic_settings(topic))
 
     async def _declare_all(
-        self, topics: Sequence[TopicSpec], brokers: Sequence[Broker], existing: Sequence[str]
+        self, topics: Sequence[TopicSpec], brokers: Sequence[Broker], stored: Mapping[str, Sequence[DeclaredGroup]]
     ) -> Sequence[Finding]:
         """Declare topics concurrently. After an error, finish those that have begun, so that none is left half done."""
-        async with bounded(self._settings, f"reading {GROUPS_TOPIC}", 3 * TIMEOUT_SECONDS):
-            stored = await self._groups.of_each(existing) if existing else {}
         errors = list[Exception]()
 
         async def declare(spec: TopicSpec) -> Sequence[Finding]:
@@ -228,15 +237,15 @@ class KafkaStorage:
                 errors.append(error)
                 return ()
 
-        results = await map_concurrently(declare, topics)
+        is_unchanged = all(_is_stored(spec, stored.get(spec.name)) for spec in topics)
+        results = await map_concurrently(declare, topics, MAX_READS if is_unchanged else MAX_CONCURRENCY)
         if errors:
             raise errors[0]
         return [finding for findings in results for finding in findings]
 
     async def _known_groups(self, spec: TopicSpec, stored: Sequence[DeclaredGroup] | None) -> Sequence[DeclaredGroup]:
         """Return a topic's groups. If a row must be written, read them again: another process may have been faster."""
-        complete = {row.group for row in stored or () if row.retention >= spec.retention}
-        if stored is not None and all(group.name in complete for group in spec.groups):
+        if stored is not None and _is_stored(spec, stored):
             return stored
         return await self._groups.of(spec.name)
 
@@ -255,8 +264,7 @@ class KafkaStorage:
                 fix = "Use a cluster of three brokers, require only 'development', or have an administrator create it."
                 return [_not_created(spec.name, "missing", "declared", why, fix)]
 
-        partitions = await self._admin.wait_for_leaders(spec.name)
-        configs = await self._admin.topic_settings(spec.name)
+        partitions, configs = await self._inspect(spec.name)
         known = await self._known_groups(spec, stored)
         if is_new:  # the groups' starting offsets belong to a log that was deleted
             known = [replace(existing, first=()) for existing in known]
@@ -271,8 +279,7 @@ class KafkaStorage:
         self, spec: TopicSpec, brokers: Sequence[Broker], stored: Sequence[DeclaredGroup] | None
     ) -> Sequence[Finding]:
         """Declare the groups on an external topic, and return the findings for its replicas."""
-        partitions = await self._admin.wait_for_leaders(spec.name)
-        configs = await self._admin.topic_settings(spec.name)
+        partitions, configs = await self._inspect(spec.name)
         await self._declare_groups(spec, partitions, await self._known_groups(spec, stored))
         return check_topic(self._settings, spec.name, spec.durability, partitions, brokers, configs, None).findings
 
@@ -330,6 +337,12 @@ def _declared(spec: TopicSpec, group: GroupSpec, bounds: Mapping[int, tuple[int,
     side = 0 if group.start == "earliest" else 1
     first = tuple(bounds[number][side] for number in sorted(bounds))
     return DeclaredGroup(spec.name, group.name, first, spec.retention)
+
+
+def _is_stored(spec: TopicSpec, stored: Sequence[DeclaredGroup] | None) -> bool:
+    """Return whether the topic exists, and the group table has all that its declaration would write."""
+    complete = {row.group for row in stored or () if row.retention >= spec.retention}
+    return stored is not None and all(group.name in complete for group in spec.groups)
 
 
 def _is_replicated(spec: TopicSpec) -> bool:
@@ -397,5 +410,5 @@ async def open_storage(
     settings: KafkaSettings, *, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaStorage]:
     """Open the storage for the duration of the block. Raises `BrokerUnavailable`."""
-    async with open_admin(settings, is_shared=True) as admin:
+    async with shared_admin(settings) as admin:
         yield KafkaStorage(admin, settings, declarations or Declarations())

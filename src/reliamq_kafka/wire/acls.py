@@ -143,9 +143,9 @@ class GroupAccessRequest(Request[_DescribeGroupsRequestV3]):  # type: ignore[mis
 
     API_KEY = 15
 
-    def __init__(self, group: str) -> None:
-        self._group = group
+    def __init__(self, groups: Sequence[str]) -> None:
+        self._groups = list(groups)
 
     def build(self, request_struct_class: type[_DescribeGroupsRequestV3]) -> _DescribeGroupsRequestV3:
         """Build the request in the version that the client has chosen."""
-        return request_struct_class([self._group], True)
+        return request_struct_class(self._groups, True)

@@ -1,19 +1,20 @@
 """An admin client for topics, logs, configs, ACLs and consumer groups.
 
 aiokafka's admin client ignores the error codes inside a response, and sends each request to a random broker, which may
-be down. This one checks every error code, and retries a failed request for 30 seconds.
+be down. This one checks every error code, and retries a failed request for 30 seconds. Concurrent reads of
+metadata, configs and log offsets share their requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from itertools import chain
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from aiokafka import TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
@@ -35,6 +36,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.produce import ProduceRequest
 
 from reliamq.parts.closing import close_in_time, start_whole
+from reliamq.runtime.combiner import Combiner
 from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.acls import (
@@ -69,6 +71,8 @@ __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "gro
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_OffsetReplies = dict[tuple[str, int], tuple[int, int]]
+"""The error code and the offset, by topic and partition."""
 RETRY_BACKOFF_SECONDS = 0.2
 METADATA_DELAY_SECONDS = 5.0
 """How long the metadata of an existing topic may take to reach a broker."""
@@ -148,6 +152,7 @@ class Admin:
         self.failover = Failover(client_of(client), settings.login, settings.connection(), needs_topics=False)
         self._shared_fetches: dict[int, SharedFetch] = {}
         self._coordinators: dict[str, int] = {}
+        self._combiner = Combiner(_read_once)
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return self._settings.unavailable(detail)
@@ -160,6 +165,11 @@ class Admin:
         """Send a request for which aiokafka's admin client has no method, to the given broker or to any."""
         connections = client_of(self._client)
         return await connections.send(connections.get_random_node() if broker is None else broker, request)
+
+    async def _combined(self, read: Callable[..., Awaitable[T]], items: Iterable[Hashable], *arguments: Hashable) -> T:
+        """Return `read(items, *arguments)`, with the items of all concurrent calls that have the same arguments."""
+        (result,) = await self._combiner.call((read, arguments), items)
+        return cast(T, result)
 
     # --- the fetches that consumers share --------------------------------------------------------------------------
 
@@ -174,6 +184,7 @@ class Admin:
         try:
             for fetch in self._shared_fetches.values():
                 await fetch.aclose()
+            await self._combiner.aclose()
         finally:
             await _close(self._client)
 
@@ -240,12 +251,16 @@ class Admin:
         return {topic["topic"]: len(topic["partitions"]) for topic in found if not topic["error_code"]}
 
     async def _describe_topics(self, topics: Sequence[str], broker: int | None = None) -> Sequence[dict[str, Any]]:
+        found = await self._combined(self._read_topics, topics, broker)
+        return [found[topic] for topic in topics if topic in found]
+
+    async def _read_topics(self, topics: Sequence[str], broker: int | None) -> Mapping[str, dict[str, Any]]:
         # aiokafka's own request would create the topics on a broker with `auto.create.topics.enable`.
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        return [
-            {"topic": name, "error_code": code, "partitions": [_partition(*fields) for fields in partitions]}
+        return {
+            name: {"topic": name, "error_code": code, "partitions": [_partition(*fields) for fields in partitions]}
             for code, name, _, partitions in (await self._send(request, broker)).topics
-        ]
+        }
 
     @_with_retries
     async def create(self, topic: NewTopic) -> bool:
@@ -306,8 +321,14 @@ class Admin:
         return await self._logs(leader, {topic: numbers})
 
     async def _logs(self, leader: int, partitions: Mapping[str, Sequence[int]]) -> Sequence[Log]:
-        first, end = [await self._offsets(leader, partitions, which) for which in (EARLIEST, LATEST)]
-        return [Log(*part, leader, first[part], end[part]) for part in sorted(first)]
+        parts = sorted((topic, number) for topic, numbers in partitions.items() for number in numbers)
+        firsts, ends = await self._combined(self._read_bounds, parts, leader)
+        return [Log(*part, leader, _offset_in(firsts[part]), _offset_in(ends[part])) for part in parts]
+
+    async def _read_bounds(self, parts: Sequence[tuple[str, int]], leader: int) -> Sequence[_OffsetReplies]:
+        partitions = _by_leader((leader, *part) for part in parts)[leader]
+        # A broker answers the requests of a connection in order, so no start offset is newer than its end offset.
+        return await map_concurrently(partial(self._offsets, leader, partitions), (EARLIEST, LATEST))
 
     @_with_retries
     async def only_log(self, topic: str) -> Log:
@@ -316,38 +337,41 @@ class Admin:
             return logs[0]
         raise LeaderNotAvailableError(f"topic '{topic}' has no leader")
 
-    @_with_retries
-    async def read_page(self, topic: str, offset: int, max_bytes: int) -> Page:
+    async def read_page(self, log: Log, offset: int, max_bytes: int) -> Page:
         """Like `peek` on the `only_log` of a topic, but follow a change of its leader and verify the checksums."""
-        log = await self.only_log(topic)
+        with suppress(KafkaError, OSError):  # a lasting error is raised after the lookup
+            return await self._read_page(log, offset, max_bytes)
+        return await self._look_up_and_read_page(log.topic, offset, max_bytes)
+
+    @_with_retries
+    async def _look_up_and_read_page(self, topic: str, offset: int, max_bytes: int) -> Page:
+        return await self._read_page(await self.only_log(topic), offset, max_bytes)
+
+    async def _read_page(self, log: Log, offset: int, max_bytes: int) -> Page:
         if offset < log.first:
             return (), log.first
 
         data = await self.read_batches(log, offset, max_bytes)
         if not data:
-            raise LeaderNotAvailableError(f"the leader does not serve offset {offset} of topic '{topic}' yet")
+            raise LeaderNotAvailableError(f"the leader does not serve offset {offset} of topic '{log.topic}' yet")
         if not all(batch.validate_crc() for batch in batches_in(data)):
-            raise CorruptRecordException(f"invalid checksum after offset {offset} of topic '{topic}'")
+            raise CorruptRecordException(f"invalid checksum after offset {offset} of topic '{log.topic}'")
         return parse_page(data, offset)
 
     async def offsets_at(self, logs: Sequence[Log], timestamp: int) -> dict[Log, int]:
         """Return each log's first offset at or after a time in Unix milliseconds, or its end. This is not retried."""
-        found: dict[tuple[str, int], int] = {}
+        found: _OffsetReplies = {}
         for leader, partitions in _by_leader((log.leader, log.topic, log.partition) for log in logs).items():
             found |= await self._offsets(leader, partitions, timestamp)
 
-        offsets = {log: found[log.topic, log.partition] for log in logs}
+        offsets = {log: _offset_in(found[log.topic, log.partition]) for log in logs}
         return {log: log.end if offset < 0 else min(offset, log.end) for log, offset in offsets.items()}
 
-    async def _offsets(
-        self, leader: int, partitions: Mapping[str, Sequence[int]], which: int
-    ) -> dict[tuple[str, int], int]:
-        offsets = {}
-        for topic, replies in (await self._send(offsets_request(partitions, which), leader)).topics:
-            for number, code, *_, offset in replies:
-                _check(code)
-                offsets[topic, number] = offset
-        return offsets
+    async def _offsets(self, leader: int, partitions: Mapping[str, Sequence[int]], which: int) -> _OffsetReplies:
+        response = await self._send(offsets_request(partitions, which), leader)
+        return {
+            (topic, number): (code, offset) for topic, parts in response.topics for number, code, *_, offset in parts
+        }
 
     async def peek(self, log: Log, offset: int, max_bytes: int) -> Page:
         """Fetch records from `offset` on, in whole batches: about `max_bytes` of them, and at least one batch.
@@ -377,20 +401,30 @@ class Admin:
 
     async def topic_settings(self, topic: str, *, overrides_only: bool = False) -> dict[str, str]:
         """Return a topic's effective configs, or with `overrides_only` just its topic-level overrides."""
-        entries = await self._settings_of(ConfigResource(ConfigResourceType.TOPIC, topic))
+        entries = await self._settings_of(topic, ConfigResourceType.TOPIC)
         return {entry[0]: entry[1] for entry in entries if not overrides_only or entry[3] == SET_ON_TOPIC}
 
     async def broker_settings(self, number: int) -> dict[str, str | None]:
         """Return a broker's effective configs. A sensitive or unset value is None."""
-        entries = await self._settings_of(ConfigResource(ConfigResourceType.BROKER, str(number)))
+        entries = await self._settings_of(str(number), ConfigResourceType.BROKER)
         return {entry[0]: entry[1] for entry in entries}
 
     @_with_retries
-    async def _settings_of(self, resource: ConfigResource) -> Sequence[Sequence[Any]]:
-        (response,) = await self._client.describe_configs([resource])
-        code, _, _, _, entries = response.resources[0]
+    async def _settings_of(self, name: str, kind: ConfigResourceType) -> Sequence[Sequence[Any]]:
+        if kind is ConfigResourceType.TOPIC:
+            found = await self._combined(self._read_configs, [name], kind)
+        else:  # each broker answers for itself, and one may be down
+            found = await self._read_configs([name], kind)
+
+        code, entries = found[name]
         _check(code)
-        return entries  # type: ignore[no-any-return]  # the client has no types
+        return entries
+
+    async def _read_configs(
+        self, names: Sequence[str], kind: ConfigResourceType
+    ) -> Mapping[str, tuple[int, Sequence[Sequence[Any]]]]:
+        (response,) = await self._client.describe_configs([ConfigResource(kind, name) for name in names])
+        return {name: (code, entries) for code, _, _, name, entries in response.resources}
 
     @_with_retries
     async def brokers(self) -> Sequence[Broker]:
@@ -417,20 +451,22 @@ class Admin:
 
     @_with_retries
     async def _describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
+        access, cluster = await self._combined(self._read_access, topics)
+        return {topic: access[topic] for topic in topics}, cluster
+
+    async def _read_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
         return parse_topic_access(await self._send(TopicAccessRequest(topics)))
 
     @_with_retries
     async def group_operations(self, group: str) -> Operations:
         """Return this user's authorized operations on a consumer group, given by its `group_id`."""
         try:
-            coordinator = await self._client.find_coordinator(group)
-            response = await self._send(GroupAccessRequest(group), coordinator)
-            _check(response.groups[0][0])
+            found = await self._describe_group(group)
         except GroupAuthorizationFailedError:
             return Operations()
         except NotImplementedError:
             return ALL_OPERATIONS
-        return parse_operations(response.groups[0][-1])
+        return parse_operations(found[-1])
 
     # --- groups ----------------------------------------------------------------------------------------------------
 
@@ -440,17 +476,25 @@ class Admin:
             self._coordinators[group] = await self._client.find_coordinator(group)
         return self._coordinators[group]
 
+    async def _describe_group(self, group: str) -> Sequence[Any]:
+        found = (await self._combined(self._read_groups, [group], await self._coordinator(group)))[group]
+        _check(found[0])
+        return found
+
+    async def _read_groups(self, groups: Sequence[str], coordinator: int) -> Mapping[str, Sequence[Any]]:
+        return {found[1]: found for found in (await self._send(GroupAccessRequest(groups), coordinator)).groups}
+
     @_with_retries
     async def groups(self) -> set[str]:
         """Return the ids of the consumer groups that have offsets or members and are visible to this user."""
-        return {group[0] for group in await self._client.list_consumer_groups()}
+        brokers = [broker.nodeId for broker in client_of(self._client).cluster.brokers()]
+        listings = await map_concurrently(lambda broker: self._client.list_consumer_groups([broker]), brokers)
+        return {group[0] for group in chain.from_iterable(listings)}
 
     @_with_retries
     async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
         """Return the members of a consumer group, each with its assigned partitions of the topic."""
-        response = await self._send(GroupAccessRequest(group), await self._coordinator(group))
-        code, *_, members, _ = response.groups[0]
-        _check(code)
+        *_, members, _ = await self._describe_group(group)
         return sorted(parse_members(members, topic), key=lambda member: member.name)
 
     @_with_retries
@@ -484,6 +528,19 @@ class Admin:
         """Return a consumer group's committed offset for each partition that has a commit."""
         commits = await self.commits(group, topic, partitions)
         return {partition: offset for partition, (offset, _) in commits.items()}
+
+
+async def _read_once(
+    key: tuple[Callable[..., Awaitable[object]], tuple[Hashable, ...]], calls: Sequence[Iterable[Hashable]]
+) -> Sequence[object]:
+    read, arguments = key
+    return [await read(list(dict.fromkeys(chain.from_iterable(calls))), *arguments)] * len(calls)
+
+
+def _offset_in(reply: tuple[int, int]) -> int:
+    code, offset = reply
+    _check(code)
+    return offset
 
 
 def _partition(

@@ -8,22 +8,36 @@ from typing import TypeVar
 
 from reliamq.runtime.tasks import end_tasks
 
-__all__ = ["map_concurrently"]
+__all__ = ["MAX_CONCURRENCY", "MAX_READS", "both", "map_concurrently"]
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+Other = TypeVar("Other")
 MAX_CONCURRENCY = 8
+MAX_READS = 256
+"""The limit for calls that only read. The admin client combines most of their requests."""
 
 
-async def map_concurrently(function: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
+async def map_concurrently(
+    function: Callable[[Item], Awaitable[Result]], items: Iterable[Item], limit: int = MAX_CONCURRENCY
+) -> list[Result]:
     """Return the results in the order of the items. The first exception cancels the other calls and is raised."""
-    limit = asyncio.Semaphore(MAX_CONCURRENCY)
+    slots = asyncio.Semaphore(limit)
 
     async def call(item: Item) -> Result:
-        async with limit:
+        async with slots:
             return await function(item)
 
     tasks = [asyncio.create_task(call(item), name="Kafka request") for item in items]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        await end_tasks({task for task in tasks if not task.done()})
+
+
+async def both(first: Awaitable[Result], second: Awaitable[Other]) -> tuple[Result, Other]:
+    """Return both results. The first exception cancels the other call and is raised."""
+    tasks = asyncio.ensure_future(first), asyncio.ensure_future(second)
     try:
         return await asyncio.gather(*tasks)
     finally:

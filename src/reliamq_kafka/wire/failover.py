@@ -56,6 +56,9 @@ class Failover:
         needs_topics: Whether the client uses the metadata of topics, and not only the list of brokers.
         shared: That of the process's admin client. It looks up metadata and coordinators, so that this client needs no
             connections for that.
+
+    Attributes:
+        last_response: The metadata from the last update.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class Failover:
         self._shared = shared
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
+        self.last_response: Any = None
         self._connecting: dict[asyncio.Timeout, int] = {}
 
         self._send = client.send
@@ -119,7 +123,9 @@ class Failover:
         self._client.force_metadata_update().add_done_callback(lambda _: broker in self._listed() or callback())
 
     async def _bootstrap(self) -> None:
-        if not await self._ask_bootstrap_servers():
+        if self._shared is not None and await self._shared.refresh():
+            self._client.cluster.update_metadata(self._shared.last_response)
+        elif not await self._ask_bootstrap_servers():
             raise KafkaConnectionError("no bootstrap server answered")
         start_metadata_updates(self._client, self._update_metadata)
 
@@ -194,7 +200,8 @@ class Failover:
         # A fenced broker still lists itself, but the others do not list it.
         listed_by_all = set.intersection(*map(_brokers_in, responses.values()))
         self._responsive = [broker for broker in responses if broker in listed_by_all] or list(responses)
-        cluster.update_metadata(responses[self._responsive[0]])
+        self.last_response = responses[self._responsive[0]]
+        cluster.update_metadata(self.last_response)
         self._refreshed_at = time.monotonic()
 
         self._abandon_unlisted()

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from reliamq.runtime.sharing import Shared
+from reliamq.runtime.sharing import Shared, keep_during_startup
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
 
@@ -21,6 +21,7 @@ async def shared_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     async with AsyncExitStack() as separate:
         async with _admins.use(settings) as admin:
             if await admin.is_connected():
+                await keep_during_startup(_admins.instance(settings))
                 yield admin
                 return
 

@@ -7,7 +7,7 @@ for a failed replica or for the controller would therefore hold up and fail the 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from itertools import count
 from typing import Any
 
@@ -32,13 +32,14 @@ RARE_REQUESTS = (
     CreateTopicsRequest,
     DeleteGroupsRequest,
     DeleteRecordsRequest,
-    StableOffsetsRequest,
 )
 """Each of these gets a new connection, which is closed afterwards."""
 APPEND_GROUP = ConnectionGroup.COORDINATION + 1
 """Appends keep their connection. They are frequent, and all go to the only partition of the metadata topic."""
 MAINTENANCE_GROUP = APPEND_GROUP + 1
 """The fetches of maintenance jobs keep their connection too. They may read a whole backlog from disk."""
+STABLE_OFFSETS_GROUP = MAINTENANCE_GROUP + 1
+"""A rebalance reads the offsets of all groups at once. They share a connection, which the last read closes."""
 MAX_REQUESTS = 8
 """How many requests may be queued on a main connection, apart from the lookups of `Failover`.
 
@@ -56,7 +57,7 @@ class SlowRequests:
 
     def __init__(self, client: AIOKafkaClient) -> None:
         self._connections = connections_of(client)
-        self._busy_groups: set[int] = set()
+        self._users = Counter[tuple[int, int]]()  # of each temporary connection
         self._slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_REQUESTS))
         self._fetch_slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_FETCHES))
         self._send = client.send
@@ -64,7 +65,11 @@ class SlowRequests:
 
     async def _route(self, broker: int, request: Any, *, group: int = ConnectionGroup.DEFAULT) -> Any:
         if isinstance(request, RARE_REQUESTS):
-            return await self._send_on_new_connection(broker, request)
+            # The numbers are reused, because the client keeps an entry for each.
+            group = next(number for number in count(STABLE_OFFSETS_GROUP + 1) if not self._users[broker, number])
+            return await self._send_on_temporary_connection(broker, request, group)
+        if isinstance(request, StableOffsetsRequest):
+            return await self._send_on_temporary_connection(broker, request, STABLE_OFFSETS_GROUP)
 
         if isinstance(request, ProduceRequest):
             group = APPEND_GROUP
@@ -78,13 +83,12 @@ class SlowRequests:
                 return await self._send(broker, request, group=group)
         return await self._send(broker, request, group=group)
 
-    async def _send_on_new_connection(self, broker: int, request: Any) -> Any:
-        # The numbers are reused, because the client keeps an entry for each.
-        group = next(number for number in count(MAINTENANCE_GROUP + 1) if number not in self._busy_groups)
-        self._busy_groups.add(group)
+    async def _send_on_temporary_connection(self, broker: int, request: Any, group: int) -> Any:
+        key = broker, group
+        self._users[key] += 1
         try:
             return await self._send(broker, request, group=group)
         finally:
-            self._busy_groups.remove(group)
-            if (connection := self._connections.get((broker, group))) is not None:
+            self._users[key] -= 1
+            if not self._users[key] and (connection := self._connections.get(key)) is not None:
                 connection.close()

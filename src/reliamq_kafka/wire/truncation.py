@@ -19,6 +19,7 @@ from aiokafka.errors import KafkaError, OffsetOutOfRangeError
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor, last_anchor
+from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.private.fetching import FetchedPartition
 from reliamq_kafka.wire.shared_fetch import MAX_GAP_SECONDS
@@ -90,8 +91,8 @@ class TruncationDetector:
         # An out-of-range error moves the consumer to the start of the log. Other errors do not move it.
         moving = [reply for reply in fetched if reply.error_code in (0, OffsetOutOfRangeError.errno)]
         unverified = [reply.number for reply in moving if not self._is_trusted(reply.number, connection)]
-        for number in unverified:
-            await self._verify(number, broker, connection)
+        if unverified:
+            await map_concurrently(lambda number: self._verify(number, broker, connection), unverified)
         if not all(self._is_trusted(number, connection) for number in unverified):
             await asyncio.sleep(BACKOFF_SECONDS)
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import anyio
 import pytest
 
-from reliamq.logkit.combiner import Combiner
+from reliamq.runtime.combiner import Combiner
 from reliamq.testing.harness import Stage
 from tests.support.many_topics import consuming, declare_topics, read_owners
 from tests.support.memory_log import Fault, MemoryBroker

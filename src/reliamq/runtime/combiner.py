@@ -1,4 +1,4 @@
-"""Lets a log answer concurrent calls with one request. This is not part of the public API."""
+"""Lets a client answer concurrent calls with one request."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
