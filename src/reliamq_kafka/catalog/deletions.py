@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.declarations import TableVersion, read_table_version
@@ -13,7 +14,7 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.consumers import bounded
 
-__all__ = ["DeletionReader", "Deletions"]
+__all__ = ["DeletionReader", "Deletions", "read_deletions"]
 
 logger = logging.getLogger("reliamq.kafka")
 
@@ -31,19 +32,31 @@ class DeletionReader:
         self._deletions: Deletions = {}
 
     async def read(self) -> Deletions:
-        """Return the current deletions, or none if the table is unavailable.
+        """See `read_deletions`."""
+        return await _read_or_none(self._settings, self._read_if_changed)
 
-        Keeping an old retry loses nothing. An outdated result could discard those of a group that was declared again.
-        """
-        try:
-            async with bounded(self._settings, f"reading {GROUPS_TOPIC}", self._settings.request_timeout_seconds):
-                version = await read_table_version(self._admin)
-                if version is None or version.anchor is None:
-                    return {}
-                if version != self._version:
-                    self._deletions = await GroupTable(self._admin, self._settings).deleted()
-                    self._version = version
-        except BrokerUnavailable as error:
-            logger.info("cannot check for deleted groups; their retries are kept for now: %s", error)
+    async def _read_if_changed(self) -> Deletions:
+        version = await read_table_version(self._admin)
+        if version is None or version.anchor is None:
             return {}
+        if version != self._version:
+            self._deletions = await GroupTable(self._admin, self._settings).deleted()
+            self._version = version
         return self._deletions
+
+
+async def read_deletions(admin: Admin, settings: KafkaSettings) -> Deletions:
+    """Return the current deletions, or none if the table is unavailable.
+
+    Keeping an old retry loses nothing. An outdated result could discard those of a group that was declared again.
+    """
+    return await _read_or_none(settings, partial(GroupTable(admin, settings).deleted, timeout=0))
+
+
+async def _read_or_none(settings: KafkaSettings, read: Callable[[], Awaitable[Deletions]]) -> Deletions:
+    try:
+        async with bounded(settings, f"reading {GROUPS_TOPIC}", settings.request_timeout_seconds):
+            return await read()
+    except BrokerUnavailable as error:
+        logger.info("cannot check for deleted groups; their retries are kept for now: %s", error)
+        return {}

@@ -20,7 +20,7 @@ from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC, is_as_declared
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, open_writer
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, group_id
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, group_id
 from reliamq_kafka.wire.concurrency import both
 from reliamq_kafka.wire.consumers import bounded
 
@@ -175,9 +175,9 @@ class GroupTable:
         async with open_writer(self._table, self._settings) as writer:
             await writer.put([_row(_deletion_key(topic, group), RowValue(deleted=deleted)), tombstone])
 
-    async def deleted(self) -> Mapping[tuple[str, str], DeletedGroup]:
-        """Return the latest deletion of each group, by topic and name."""
-        rows = {row.key.decode(errors="replace"): row for row in await self._table.rows()}
+    async def deleted(self, *, timeout: float = METADATA_DELAY_SECONDS) -> Mapping[tuple[str, str], DeletedGroup]:
+        """Return the latest deletion of each group, by topic and name. `timeout` is that of `Table.rows`."""
+        rows = {row.key.decode(errors="replace"): row for row in await self._table.rows(timeout=timeout)}
 
         found = {}
         for key, row in rows.items():

@@ -64,11 +64,14 @@ class Table:
             )
         return bool(created)
 
-    async def rows(self, include: Callable[[bytes], bool] = lambda key: True) -> Sequence[Row]:
+    async def rows(
+        self, include: Callable[[bytes], bool] = lambda key: True, *, timeout: float = METADATA_DELAY_SECONDS
+    ) -> Sequence[Row]:
         """Return the rows, oldest first.
 
         Args:
             include: Returns whether to include the row with this key.
+            timeout: How many seconds to wait for a missing table, which may just have been created.
 
         Raises:
             BrokerUnavailable: The table could not be read.
@@ -80,16 +83,16 @@ class Table:
             if row.value is not None and include(row.key):
                 rows[row.key] = row
 
-        await self.read(on_row)
+        await self.read(on_row, timeout=timeout)
         return list(rows.values())
 
-    async def read(self, on_row: Callable[[Row], None]) -> None:
+    async def read(self, on_row: Callable[[Row], None], *, timeout: float = METADATA_DELAY_SECONDS) -> None:
         """Call `on_row` with each record up to the current end of the log, including replaced rows and tombstones.
 
         Raises:
             BrokerUnavailable: The cluster did not respond, or reading stalled.
         """
-        if (log := await self._find_log()) is not None:
+        if (log := await self._find_log(timeout)) is not None:
             await self._read_between(log, log.first, log.end, on_row)
 
     async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
@@ -97,7 +100,7 @@ class Table:
         # Going backward, the first record seen for a key decides, so rows can be yielded before the whole log is read.
         seen = set[bytes]()
         length = SCAN_OFFSETS
-        if (log := await self._find_log()) is None:
+        if (log := await self._find_log(METADATA_DELAY_SECONDS)) is None:
             return
 
         end = log.end
@@ -113,12 +116,12 @@ class Table:
             is_sparse = 2 * len(records) < SCAN_OFFSETS
             length = min(2 * length, MAX_SCAN_OFFSETS) if is_sparse else SCAN_OFFSETS
 
-    async def _find_log(self) -> Log | None:
+    async def _find_log(self, timeout: float) -> Log | None:
         """Return the table's log, or None if the table was never created."""
         async with bounded(self._settings, f"reading {self.name}"):
             if logs := await self._admin.logs(self.name, [0]):
                 return logs[0]
-            if await self._admin.partitions(self.name, timeout=METADATA_DELAY_SECONDS) is None:
+            if await self._admin.partitions(self.name, timeout=timeout) is None:
                 return None
             return await self._admin.only_log(self.name)
 

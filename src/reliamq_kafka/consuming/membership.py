@@ -39,7 +39,7 @@ from reliamq.parts.window import Entry
 from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
-from reliamq_kafka.catalog.deletions import DeletionReader
+from reliamq_kafka.catalog.deletions import read_deletions
 from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
@@ -209,7 +209,6 @@ class Membership(Presence):
         self.predecessor: DeletedGroup | None = None
         self.read_ahead: ReadAhead | None = None
         self._should_poll = asyncio.Event()
-        self._deletions = DeletionReader(admin, settings)
         self._listener = _Listener(self)
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
@@ -274,7 +273,7 @@ class Membership(Presence):
 
     async def _check_for_deletion(self) -> None:
         # An idle consumer is not in its group, so it cannot prevent a deletion. It would then repeat the whole log.
-        deleted = (await self._deletions.read()).get((self._topic, self._name))
+        deleted = (await read_deletions(self._admin, self._settings)).get((self._topic, self._name))
         if deleted is not None and not deleted.is_declared_again:
             raise ConfigurationError(
                 f"group '{self._name}' of topic '{self._topic}' was deleted; stop this worker, or restart it to "
@@ -397,7 +396,7 @@ class Membership(Presence):
         self.rebalancing = True
         listener.leaving = True
         if listener.joining_since is not None and self.windows:  # no commit is possible before the rebalance ends
-            await wait_for_event(listener.has_joined, SETTLE_SECONDS)
+            await wait_for_event(listener.has_joined, self._settings.request_timeout_seconds)
 
         if listener.joining_since is None:
             await self._commit_all()
@@ -522,8 +521,11 @@ class Membership(Presence):
     def _keep_serving(self, listener: _Listener, assigned: set[int]) -> None:
         self._drop(self.windows.keys() - assigned)
         self._detector.forget_others(assigned)
+        for number in assigned:  # without a position, aiokafka would read each committed offset, one after another
+            position = self.windows[number].position if number in self.windows else 0
+            listener.consumer.seek(TopicPartition(self._topic, number), position)
+
         for number, window in self.windows.items():
-            listener.consumer.seek(TopicPartition(self._topic, number), window.position)
             if number in listener.revoked:
                 revoke(window)
             else:

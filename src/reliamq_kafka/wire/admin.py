@@ -473,8 +473,11 @@ class Admin:
     async def _coordinator(self, group: str) -> int:
         """Return a group's last known coordinator. A former one refuses requests, and any error clears the cache."""
         if group not in self._coordinators:
-            self._coordinators[group] = await self._client.find_coordinator(group)
+            self._coordinators[group] = await self._combined(self._find_coordinator, (), group)
         return self._coordinators[group]
+
+    async def _find_coordinator(self, _: object, group: str) -> int:
+        return int(await self._client.find_coordinator(group))
 
     async def _describe_group(self, group: str) -> Sequence[Any]:
         found = (await self._combined(self._read_groups, [group], await self._coordinator(group)))[group]
