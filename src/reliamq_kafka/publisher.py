@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from itertools import groupby
 from operator import attrgetter
@@ -25,6 +25,7 @@ from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.concurrency import both
 from reliamq_kafka.wire.errors import classify_error
 from reliamq_kafka.wire.partition_queue import BatchSender, PartitionQueues, PendingRecord, is_final, wait_for_outcomes
 from reliamq_kafka.wire.producers import open_producers
@@ -235,12 +236,10 @@ async def open_publisher(
 ) -> AsyncIterator[KafkaPublisher]:
     """Open a publisher for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
     declarations = declarations or Declarations()
-    async with (
-        shared_admin(settings) as admin,
-        open_producers(settings) as producers,
-        aclosing(TopicCache(admin, settings, foreign)) as topics,
-    ):
-        partitions = await topics.preload(declarations)
+    async with shared_admin(settings) as admin, AsyncExitStack() as stack:
+        topics = await stack.enter_async_context(aclosing(TopicCache(admin, settings, foreign)))
+        connecting = stack.enter_async_context(open_producers(settings))
+        producers, partitions = await both(connecting, topics.preload(declarations))
         async with aclosing(
             KafkaPublisher(producers, topics, partitions, settings, foreign, declarations)
         ) as publisher:

@@ -120,12 +120,18 @@ class KafkaStorage:
                 self._inspect_cluster(topics), self._groups.of_each(existing)
             )
         findings += table_findings
-        findings += await self._declare_all(topics, brokers, stored)
 
+        if all(_is_stored(spec, stored.get(spec.name)) for spec in topics):  # nothing is written to the group table
+            declared, _ = await both(self._declare_all(topics, brokers, stored, MAX_READS), self._note_table_version())
+        else:
+            declared = await self._declare_all(topics, brokers, stored, MAX_CONCURRENCY)
+            await self._note_table_version()
+        return [*findings, *declared]
+
+    async def _note_table_version(self) -> None:
         if self._declarations.table is None:
             async with bounded(self._settings, f"inspecting {GROUPS_TOPIC}"):
                 self._declarations.table = await read_table_version(self._admin)
-        return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Read the live settings and return what is unsafe; see `reliamq.spi.Storage.audit`."""
@@ -223,7 +229,11 @@ class KafkaStorage:
         return await both(self._admin.wait_for_leaders(topic), self._admin.topic_settings(topic))
 
     async def _declare_all(
-        self, topics: Sequence[TopicSpec], brokers: Sequence[Broker], stored: Mapping[str, Sequence[DeclaredGroup]]
+        self,
+        topics: Sequence[TopicSpec],
+        brokers: Sequence[Broker],
+        stored: Mapping[str, Sequence[DeclaredGroup]],
+        limit: int,
     ) -> Sequence[Finding]:
         """Declare topics concurrently. After an error, finish those that have begun, so that none is left half done."""
         errors = list[Exception]()
@@ -237,8 +247,7 @@ class KafkaStorage:
                 errors.append(error)
                 return ()
 
-        is_unchanged = all(_is_stored(spec, stored.get(spec.name)) for spec in topics)
-        results = await map_concurrently(declare, topics, MAX_READS if is_unchanged else MAX_CONCURRENCY)
+        results = await map_concurrently(declare, topics, limit)
         if errors:
             raise errors[0]
         return [finding for findings in results for finding in findings]
@@ -316,16 +325,18 @@ class KafkaStorage:
         # Store the groups before their offsets. From now on, trimming keeps the messages that they need (C9).
         await self._groups.add(list(changed.values()))
         groups |= changed
-        numbers = [part.number for part in partitions]
-        for name in requested:
-            # A publisher may lack the ACL. Consumers then start at the group's declared starting offset.
-            with suppress(GroupAuthorizationFailedError, TopicAuthorizationFailedError):
-                await commit_initial_offsets(self._admin, self._settings, groups[name], numbers)
-
-        topic_id = await self._groups.topic_id(spec.name)
+        committing = self._commit_initial_offsets([groups[name] for name in requested], partitions)
+        topic_id, _ = await both(self._groups.topic_id(spec.name), committing)
         self._declarations.topics[spec.name] = DeclaredTopic(spec, topic_id, len(partitions))
         self._declarations.add_groups(spec.name, groups)
         return list(groups.values())
+
+    async def _commit_initial_offsets(self, groups: Sequence[DeclaredGroup], partitions: Sequence[Partition]) -> None:
+        numbers = [part.number for part in partitions]
+        for group in groups:
+            # A publisher may lack the ACL. Consumers then start at the group's declared starting offset.
+            with suppress(GroupAuthorizationFailedError, TopicAuthorizationFailedError):
+                await commit_initial_offsets(self._admin, self._settings, group, numbers)
 
     async def _bounds(self, topic: str, partitions: Sequence[Partition]) -> Mapping[int, tuple[int, int]]:
         while len(logs := await self._admin.logs(topic)) < len(partitions):  # a broker may not know a new topic yet

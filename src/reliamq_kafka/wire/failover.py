@@ -95,6 +95,8 @@ class Failover:
         fresh_since = time.monotonic() - FRESH_SECONDS
         if self._refreshed_at < fresh_since:
             await asyncio.wait({self._client.force_metadata_update()}, timeout=SLOW_SECONDS)
+        elif self._refreshed_at < fresh_since + FRESH_SECONDS / 2:  # so that a series of requests never waits
+            self._client.force_metadata_update()
         return self._refreshed_at >= fresh_since
 
     def _listed(self) -> set[int]:

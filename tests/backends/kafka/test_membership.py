@@ -31,7 +31,7 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.consuming import commits as commits_module
+from reliamq_kafka.consuming import assignor, commits as commits_module
 from reliamq_kafka.consuming.commits import OffsetCommitter
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.publisher import open_publisher
@@ -338,6 +338,7 @@ async def test_a_consumer_that_stops_during_a_rebalance_does_not_wait_for_it(
         await coordinator.leave_group(consumer)
 
     monkeypatch.setattr(group_consumers, "leave_group", leave_group)
+    monkeypatch.setattr(assignor, "_claims_of", lambda members: {})  # as with a released version in the group
     monkeypatch.setattr("reliamq.parts.closing.CLOSE_SECONDS", 15.0)  # the rebalance waits for 24 s
     await publish(settings, topic, 60)
     async with backend.subscription(topic, "g", lease=LEASE) as slow, AsyncExitStack() as stack:
@@ -478,6 +479,7 @@ async def test_a_consumer_that_is_stopped_right_after_its_rebalance_commit_exits
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C8: its final commit must not wait for the interrupted rebalance to allow commits again."""
+    monkeypatch.setattr(assignor, "_claims_of", lambda members: {})  # as with a released version in the group
     tasks_by_membership: dict[Membership, asyncio.Task[Any]] = {}
     write = OffsetCommitter._write
     stay = Membership.stay
