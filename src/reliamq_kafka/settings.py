@@ -51,8 +51,8 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
         min_insync_replicas: How many replicas must be in sync to publish.
         request_timeout_seconds: How long a request may take before it is retried, possibly on another broker.
         session_timeout_seconds: How long a consumer that sends no heartbeats keeps its partitions.
-        rebalance_timeout_seconds: In a rebalance, running handlers have 80 % of this time to finish before their
-            partitions are reassigned.
+        rebalance_timeout_seconds: How long a rebalance waits for a consumer to rejoin. While its group has a worker of
+            version 0.4 or earlier, running handlers have 80 % of this time to finish.
         poll_interval_seconds: How long a consumer may go without polling before it loses its partitions. Slow handlers
             do not need a higher value, because reliamq keeps polling while they run.
         trim_interval_seconds: How often to delete old messages that every group has finished.

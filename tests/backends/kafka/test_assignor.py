@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +10,7 @@ from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitio
 
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
+from reliamq_kafka.consuming.cooperation import Claim, Terms
 from reliamq_kafka.settings import read_settings
 
 TOPICS = [f"topic-{number}" for number in range(30)]
@@ -75,3 +77,57 @@ def test_the_plain_sticky_assignor_of_released_versions_reads_the_previous_assig
 
     assert rebalance(workers, 2) == before
     assert "Could not parse" not in caplog.text
+
+
+class CooperativeMember:
+    """Claims what it was assigned, except for the revoked partitions that are not `busy`."""
+
+    def __init__(self, busy=()):
+        self.busy = set(busy)
+        self.assigned = set()
+        self.terms = Terms()
+        self.assignor = sticky_assignor(None, "orders", "g", self._claim, partial(setattr, self, "terms"))
+
+    def _claim(self):
+        held = self.assigned - (self.terms.revoked - self.busy)
+        return Claim(partitions=sorted(held, key=lambda number: number not in self.busy))
+
+
+def rebalance_cooperatively(*members, partitions=4):
+    rebalance({str(index): {"orders": member.assignor} for index, member in enumerate(members)}, partitions, ["orders"])
+    for member in members:
+        member.assigned = {part.partition for part in member.assignor.member_assignment}
+
+
+def test_a_claimed_partition_moves_only_after_its_owner_has_released_it():
+    old = CooperativeMember(busy=range(4))
+    new = CooperativeMember()
+    rebalance_cooperatively(old)
+
+    for _ in range(2):
+        rebalance_cooperatively(new, old)
+        assert (len(old.assigned), len(old.terms.revoked), new.assigned) == (4, 2, set())
+
+    revoked = old.terms.revoked
+    old.busy.clear()
+    rebalance_cooperatively(new, old)
+    assert (new.assigned, new.terms) == (revoked, Terms(is_cooperative=True))
+
+
+def test_partitions_with_long_jobs_are_the_last_to_move():
+    old = CooperativeMember(busy=[1, 3])
+    rebalance_cooperatively(old)
+
+    rebalance_cooperatively(old, CooperativeMember())
+
+    assert old.terms.revoked == {0, 2}
+
+
+def test_a_released_version_gets_no_claimed_partition_and_makes_its_group_eager():
+    old = CooperativeMember(busy=range(4))
+    rebalance_cooperatively(old)
+    released = SimpleNamespace(assignor=type("Sticky", (StickyPartitionAssignor,), {}))
+
+    rebalance_cooperatively(old, released)
+
+    assert (released.assigned, old.terms.is_cooperative) == (set(), False)

@@ -11,8 +11,10 @@ from datetime import timedelta
 
 import pytest
 from aiokafka import AIOKafkaProducer
+from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.conn import AIOKafkaConnection
 
+from reliamq import Reliamq, Settings
 from reliamq.runtime import read_ahead
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Ack, Durability, GroupSpec, Retry, TopicSpec
@@ -20,6 +22,7 @@ from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.wire.private.consumer import Consumer
 from tests.backends.kafka.conftest import message
 from tests.backends.kafka.test_membership import LEASE, publish, receive
+from tests.support.broker_app import Order
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -89,6 +92,39 @@ def sent(monkeypatch):
 
     monkeypatch.setattr(AIOKafkaConnection, "send", record)
     return requests
+
+
+# --- restarts ---------------------------------------------------------------------------------------------------------
+
+
+async def test_declaring_and_auditing_unchanged_topics_writes_nothing_and_shares_requests(kafka, backend, sent):
+    specs = await declare(backend, 12)
+    sent.clear()
+
+    async with KafkaBackend(kafka.url, kafka.options).storage() as storage:
+        await storage.declare(specs)
+        await storage.audit(specs)
+
+    counts = Counter(name for name, _ in sent)
+    assert counts.keys().isdisjoint({"CreateTopicsRequest", "ProduceRequest", "_LongRetentionCommit"})
+    assert counts["DescribeConfigsRequest"] < len(specs)
+    assert counts["FindCoordinatorRequest"] == len(specs)
+
+
+async def test_the_steps_of_a_startup_share_one_admin_client(kafka, monkeypatch):
+    start = AIOKafkaAdminClient.start
+    clients = []
+
+    async def record(client):
+        clients.append(client)
+        await start(client)
+
+    monkeypatch.setattr(AIOKafkaAdminClient, "start", record)
+    app = Reliamq(Settings(broker=kafka.url, durability="development", backends={"kafka": kafka.options}))
+    app.topic(f"many-{uuid.uuid4()}", Order)
+
+    async with app:
+        assert len(clients) == 1
 
 
 # --- quiet topics -----------------------------------------------------------------------------------------------------
