@@ -283,6 +283,7 @@ class Worker(EntryPoint):
             middleware=self._registry.middleware,
             scope=self.databases.scope,
             record_error=observer.failed,
+            record_failure=feed.health.record_failure,
             record_postponement=feed.health.made_progress,  # no restart or other worker would shorten the wait
             rate_limits=self._rate_limits,
             unknown_timeout=self._settings.worker.unknown_patience,

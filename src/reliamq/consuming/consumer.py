@@ -208,6 +208,8 @@ class Consumer:
             health.has_work()
             if in_flight.waits_for_slots:
                 health.discount(HEARTBEAT_SECONDS)
+        elif health.is_failing and self._waits.effect is Effect.NONE and Reason.CIRCUIT_OPEN not in self._waits:
+            health.has_work()  # the broker holds the message until its retry
 
     def _suspend_without_database(self, in_flight: InFlightSet) -> None:
         """Suspend consuming while the database is unreachable."""

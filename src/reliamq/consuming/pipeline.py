@@ -32,7 +32,7 @@ from reliamq.consuming.slots import Slots
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import NON_BLOCKING_SECONDS, UnknownTypes
 from reliamq.consuming.unwrapping import Unwrapper
-from reliamq.handlers import Backoff, Batch, Handler
+from reliamq.handlers import Backoff, Batch, DeadLetter, Handler, RetryAfter
 from reliamq.handlers.handler import CALL_GUARD, call_of, guard_name, models_of
 from reliamq.handlers.options import effective_batch
 from reliamq.parts.replays import is_dead_letter_replay, without_replay_header
@@ -75,6 +75,7 @@ class Pipeline:
         middleware: The user's middleware, outermost first.
         scope: Sets up context, such as the tenant, around each attempt.
         record_error: Called with the message and the error of each failed attempt.
+        record_failure: Called with the seconds until the retry, or 0, after an error that no handler has asked for.
         record_postponement: Called whenever a message is postponed. See `Postponed`.
         rate_limits: Where handlers with a rate limit reserve their calls.
         unknown_timeout: How long messages of an unknown type wait for a newer version of the application.
@@ -96,6 +97,7 @@ class Pipeline:
         middleware: Sequence[Middleware] = (),
         scope: Scope | None = None,
         record_error: Callable[[Message, Exception], None] = lambda message, error: None,
+        record_failure: Callable[[float], None] = lambda seconds: None,
         record_postponement: Callable[[], None] = lambda: None,
         rate_limits: RateLimitStore | None = None,
         unknown_timeout: timedelta = timedelta(minutes=10),
@@ -113,6 +115,7 @@ class Pipeline:
         self._scope = scope
         self._is_wrapped = bool(self._middleware) or scope is not None
         self._record_error = record_error
+        self._record_failure = record_failure
         self._record_postponement = record_postponement
         self._is_external = is_external
         self._clock = clock or Clock()
@@ -346,6 +349,8 @@ class Pipeline:
 
         self._log.write(seen, error, disposition)
         self._record_error(seen.message, error)
+        if not isinstance(error, DeadLetter | RetryAfter | EffectBusy | Undecodable):
+            self._record_failure(disposition.delay.total_seconds() if isinstance(disposition, Retry) else 0.0)
         return replace(disposition, delivery=delivery)  # the backend must get its own delivery back
 
     def _on_postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:

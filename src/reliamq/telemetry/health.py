@@ -22,6 +22,7 @@ STALL_TIMEOUT = 30.0
 """A busy component is not ready after this many seconds without progress. A worker adds its longest handler timeout."""
 IDLE_SECONDS = 10.0
 """A component is idle after this many seconds without work, which resets its time without progress."""
+RETRY_MARGIN_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,7 @@ class ComponentHealth:
         self._active_at = -inf
         self._stall_start = -inf  # `_active_at`, plus the time that was discounted since
         self._busy_at = -inf
+        self._failing_until = -inf
 
     @property
     def active_at(self) -> float:
@@ -87,6 +89,16 @@ class ComponentHealth:
         is_busy = time.monotonic() - self._busy_at <= IDLE_SECONDS
         return is_busy and self._busy_at - self._stall_start > self._stall_timeout
 
+    @property
+    def is_failing(self) -> bool:
+        """True from a failed attempt until the next success, or until shortly after its retry was due."""
+        return time.monotonic() < self._failing_until
+
+    def record_failure(self, retry_seconds: float) -> None:
+        """Record a failed attempt. Its retry is not expected if it is further away than the stall timeout."""
+        seconds = retry_seconds if retry_seconds <= self._stall_timeout else 0.0
+        self._failing_until = max(self._failing_until, time.monotonic() + seconds + RETRY_MARGIN_SECONDS)
+
     def has_work(self) -> None:
         """Record that work is pending. Call this every few seconds while work remains."""
         now = time.monotonic()
@@ -97,6 +109,7 @@ class ComponentHealth:
     def made_progress(self) -> None:
         """Record that some work was completed."""
         self._active_at = self._stall_start = time.monotonic()
+        self._failing_until = -inf
 
     def discount(self, seconds: float) -> None:
         """Leave time that was spent waiting for other components out of the time without progress."""

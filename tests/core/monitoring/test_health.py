@@ -18,7 +18,7 @@ import anyio
 import httpx
 import pytest
 
-from reliamq import Backoff, DeadLetter, Reliamq, Settings
+from reliamq import Backoff, DeadLetter, Reliamq, RetryAfter, Settings
 from reliamq.asgi import Monitor
 from reliamq.spi import ConfigurationError
 from reliamq.telemetry.health import LIVENESS_TIMEOUT, STALL_TIMEOUT
@@ -26,6 +26,7 @@ from tests.core.monitoring.conftest import TARGET, RunningCommand, Service
 from tests.core.monitoring.service import Job
 from tests.support.broker_app import Broker
 from tests.support.local_app import working
+from tests.support.memory_log import MemoryBroker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.cluster import Cluster
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -197,6 +198,34 @@ async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
             await eventually(lambda: app.health().ready)
         assert (await client.get("/readyz")).text == "topic 'jobs', group 'g': it has stopped [stopped]\n"
         assert [(await client.get("/metrics")).status_code, (await client.post("/livez")).status_code] == [404, 405]
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    ("error", "first_delay", "is_ready"),
+    [(KeyError(), 1, False), (KeyError(), 600, True), (RetryAfter(timedelta(seconds=20)), 1, True)],
+)
+async def test_the_time_between_retries_counts_against_readiness_unless_it_is_planned(
+    error: Exception, first_delay: int, is_ready: bool
+) -> None:
+    app = Reliamq(Settings(), backend=MemoryBroker().backend())
+    jobs = app.topic("jobs", Job)
+    retry = Backoff(first=timedelta(seconds=first_delay))
+
+    @app.handler(jobs, group="g", effects="repeatable", retry=retry)
+    async def work(job: Job) -> None:
+        if job.number == 1:
+            raise error
+
+    async with working(app):
+        await eventually(lambda: app.health().ready)
+        await jobs.publish(Job(number=1))
+        await anyio.sleep(STALL_TIMEOUT + 60 + 3)  # the default timeout of a handler is a minute
+        assert app.health().ready == is_ready
+
+        await anyio.sleep(70)  # the message has had its last attempt
+        assert app.health().ready
 
 
 @pytest.mark.anyio
