@@ -104,7 +104,7 @@ WORKER_STEPS: Sequence[Step[Worker]] = (
     Step("worker-record", Role.WORKER, lambda w: w.state.record_worker(w.context.groups)),
     Step("other-databases", Role.WORKER, lambda w: w.detecting_other_databases(w.context.groups)),
     # The first registration must be complete
-    Step("handled-types", Role.WORKER, lambda w: w.features.declarations.registering_handlers(w.context)),
+    Step("handled-types", Role.WORKER, lambda w: w.features.declarations.registering_handlers(w.context, w.stop)),
     Step("registration", Role.WORKER, lambda w: w.features.registry.registered(w.context)),
     Step("retired-groups", Role.WORKER, lambda w: suspending_retired_groups(w.features.registry, w.context)),
     Step("routes", Role.WORKER, lambda w: w.features.migration.following_routes(w.health.waits, w.context)),

@@ -193,7 +193,7 @@ class Consumer:
     def update_readiness(self) -> bool:
         """Update the waits that follow from the group's members, and return whether no wait fails readiness."""
         if self._in_flight is not None:
-            self._pipeline.peers.update_waits(self._waits)
+            self._pipeline.peers.update_waits(self._observer.health)
             is_missing = self._membership is not None and not self._membership.joined
             self._waits.update(Reason.NOT_IN_GROUP, applies=is_missing and self._waits.effect is Effect.NONE)
             self._waits.remove(Reason.CONNECTING)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reliamq.runtime.waits import Waits
 from reliamq.spi import Message
+from reliamq.telemetry.health import ComponentHealth
 
 __all__ = ["Peers"]
 
@@ -14,8 +14,8 @@ class Peers:
     async def announce(self) -> None:
         """Tell the other workers which types this one handles. This takes at most a few seconds, and does not raise."""
 
-    def update_waits(self, waits: Waits) -> None:
-        """Add or remove the reasons for which a consumer of this worker waits because of the others."""
+    def update_waits(self, health: ComponentHealth) -> None:
+        """Update the reasons for which a consumer waits because of the others, and tell them whether it works."""
 
     async def handle(self, published_type: str, current_type: str) -> bool:
         """Return whether another worker handles a message for which this one has no handler.

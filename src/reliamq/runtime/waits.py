@@ -134,7 +134,7 @@ class Reason(Enum):
     LEFT_TO_PEERS = _Definition(
         Scope.GROUP,
         "it leaves its partitions to workers that handle more types",
-        until="The workers that handle more types have stopped.",
+        until="Those workers stop, fail or leave the group. After a kill, that takes up to 10 s.",
         effect=Effect.RELEASE,
         is_ready=True,
     )
@@ -142,7 +142,7 @@ class Reason(Enum):
     HANDLED_BY_PEERS = _Definition(
         Scope.MESSAGE_TYPE,
         "only other workers handle {}",
-        until="Such a worker receives the messages, or the last one has stopped.",
+        until="Such a worker receives the messages, or the last one stops. After a kill, that takes 30 s.",
         is_ready=True,
     )
     CIRCUIT_OPEN = _Definition(
@@ -158,7 +158,7 @@ class Reason(Enum):
     UNRELATED_BROKER = _Definition(
         Scope.RELAY,
         "the database's production relays use another broker; correct the setting database or broker",
-        until="The production relays have stopped, or this relay is deployed with their broker.",
+        until="It gets their broker, or [they stop](production-profile.md#other-processes-on-the-database).",
     )
     RESTORE_UNFINISHED = _Definition(Scope.RELAY, "{}", until="The restore of the database has finished.")
     TENANTS_UNLISTED = _Definition(

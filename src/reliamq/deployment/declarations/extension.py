@@ -9,16 +9,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, cast
 
+import anyio
+
 from reliamq.brokers import brokers_of
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_mixed_groups, types_of
 from reliamq.deployment.declarations.keys import find_different_keys, key_fields_of
 from reliamq.deployment.declarations.schedule_owners import DeclaredSchedule, find_shared_schedules
 from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.sessions import MetadataSessions, has_metadata, read_current_snapshot
+from reliamq.deployment.registry.sessions import MetadataSessions, Session, has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.handlers import Handler
 from reliamq.monitoring import Check, CheckContext
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, Finding, KeepsMetadata
 from reliamq.topics import Topic
@@ -60,23 +63,38 @@ class DeclarationsExtension(Extension):
             yield
 
     @asynccontextmanager
-    async def registering_handlers(self, worker: WorkerContext) -> AsyncIterator[None]:
-        """Add the message types and the schedules of a worker to the registration of this process."""
+    async def registering_handlers(self, worker: WorkerContext, stop: anyio.Event) -> AsyncIterator[None]:
+        """Add the schedules of a worker to the registration of this process, and its types until `stop` is set."""
         brokers = brokers_of(self._app.get_backend())
         handlers = self._handlers_by_group()
+        receiving: dict[GroupKey, Session] = {}
+
+        def withdraw_types() -> None:
+            while receiving:
+                group, session = receiving.popitem()
+                session.usage.receiving[group] -= 1
+
+        async def withdraw_at_stop() -> None:
+            await stop.wait()
+            withdraw_types()
 
         async with AsyncExitStack() as stack:
+            stack.callback(withdraw_types)
             for group in worker.groups:
                 if has_metadata(backend := brokers.backend_for(group[0])):
                     session = await stack.enter_async_context(self._sessions.use(backend))
                     types = types_of(handlers[group])
                     session.usage.handled_types[group] = types
+                    session.usage.receiving[group] += 1
+                    receiving[group] = session
                     worker.peers[group] = RegisteredPeers(session, group, types)
                     if (schedule := self._schedules.get(group[0])) is not None:
                         session.usage.schedules[group] = schedule.function
                     if worker.is_held(group):
                         session.usage.is_held = worker.is_held
-            yield
+
+            async with background_tasks(withdraw_at_stop()):
+                yield
 
     def checks(self, context: CheckContext) -> Iterable[Check]:
         skipped = context.unavailable_brokers

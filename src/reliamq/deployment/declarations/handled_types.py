@@ -2,7 +2,7 @@
 
 A worker registers its types before it subscribes. Before a worker skips a type for the first time, it reads the
 registry. Further skips rely on the regular reads for `SKIP_LEASE_SECONDS`, so they cost no request. In return, a worker
-with an additional type is ready only when those leases have ended.
+with an additional type is ready only when those leases have ended. It withdraws its types when it begins to stop.
 """
 
 from __future__ import annotations
@@ -17,14 +17,16 @@ import anyio
 from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
 from reliamq.deployment.declarations.keys import describe_different_keys, describe_unkeyed_publisher
+from reliamq.deployment.declarations.takeovers import can_take_over, is_taken_over
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.registry.watcher import POLL_SECONDS, Watcher
 from reliamq.handlers import Handler
 from reliamq.parts._finding_codes import with_code
-from reliamq.runtime.waits import Reason, Waits
+from reliamq.runtime.waits import Reason
 from reliamq.spi import Finding, Message, Severity
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, ComponentHealth
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["RegisteredPeers", "find_mixed_groups", "types_of"]
@@ -37,6 +39,8 @@ ROUTINE_SECONDS = 60.0
 MAX_ROUTINE_TYPES = 1000
 REQUEST_SECONDS = 5.0
 RETRY_SECONDS = 2.0
+OFFER_SECONDS = 3 * HEARTBEAT_SECONDS
+"""A consumer keeps offering a takeover for this long after it was last able to, so that a rebalance does not end it."""
 KEY_REPORT_SECONDS = 3600.0
 MAX_ANNOUNCING_SECONDS = 60.0
 """A worker that cannot write its registration becomes ready after this long. The heartbeat reports the error."""
@@ -64,12 +68,7 @@ def _upcast_of(message_type: str) -> str:
 
 def _versions_of(group: GroupKey, registrations: Iterable[Registration]) -> set[frozenset[str]]:
     """Return the distinct sets of types that the workers of a group handle."""
-    return {
-        frozenset(types)
-        for registration in registrations
-        for topic, name, types in registration.handled_types
-        if (topic, name) == group
-    }
+    return {types for registration in registrations if (types := registration.types_of(group))}
 
 
 class RegisteredPeers(Peers):
@@ -90,6 +89,7 @@ class RegisteredPeers(Peers):
         self._versions: list[set[frozenset[str]]] = []  # for each broker of a migration
         self._missing_types = frozenset[str]()  # other workers handle them
         self._awaited_types = set[str]()  # those of them that this worker has received
+        self._abandoned_types = set[str]()  # it has awaited them, and has not received them again since
         self._checked_at: dict[str, float] = {}  # by type
         self._rivals_since: dict[str, float] = {}  # the other functions of the group's schedule
         self._announced_at = time.monotonic() + MAX_ANNOUNCING_SECONDS
@@ -100,9 +100,14 @@ class RegisteredPeers(Peers):
             with anyio.move_on_after(REQUEST_SECONDS):
                 await self._session.register()
 
-    def update_waits(self, waits: Waits) -> None:
+    def update_waits(self, health: ComponentHealth) -> None:
         self._update()
         now = time.monotonic()
+        waits = health.waits
+        watchers = self._session.watchers
+
+        if self._announced_at > now + SKIP_LEASE_SECONDS and self._session.is_registered(self._group):
+            self._announced_at = now + SKIP_LEASE_SECONDS
 
         rivals = [function for function, since in self._rivals_since.items() if now > since + DEPLOY_SECONDS]
         waits.update(Reason.SCHEDULE_SHARED, applies=bool(rivals), detail=min(rivals, default=""))
@@ -110,11 +115,13 @@ class RegisteredPeers(Peers):
 
         awaited = sorted(self._awaited_types)
         waits.update(Reason.HANDLED_BY_PEERS, applies=bool(awaited), detail=", ".join(awaited))
-        waits.update(Reason.LEFT_TO_PEERS, applies=bool(awaited) and self._has_wider_peer())
+        waits.update(Reason.LEFT_TO_PEERS, applies=bool(awaited) and is_taken_over(self._group, self._types, watchers))
+        if awaited:
+            for watcher in watchers:
+                watcher.waited_at = now
 
-    def _has_wider_peer(self) -> bool:
-        # If each version lacks a type of the other, both keep their partitions, and only those messages wait
-        return all(any(types > self._types for types in versions) for versions in self._versions)
+        if self._has_narrower_peer() and can_take_over(health):
+            self._session.usage.takeovers[self._group] = now + OFFER_SECONDS
 
     def _has_narrower_peer(self) -> bool:
         return any(self._types - types for versions in self._versions for types in versions)
@@ -132,13 +139,17 @@ class RegisteredPeers(Peers):
         self._checked_at[name] = now
 
         self._update()
-        if not self._missing_types:
+        if not self._missing_types and not self._abandoned_types:
             return False
 
-        awaited = self._missing_types & {published_type, current_type, _upcast_of(published_type)}
+        names = {published_type, current_type, _upcast_of(published_type)}
+        awaited = self._missing_types & names
         if not awaited <= self._awaited_types:
-            logger.warning(LEFT_TO_OTHERS, *self._group, sorted(awaited))
+            logger.info(LEFT_TO_OTHERS, *self._group, ", ".join(sorted(awaited)))
             self._awaited_types |= awaited
+        elif not awaited and (abandoned := self._abandoned_types & names):
+            logger.warning(NO_LONGER_HANDLED, *self._group, ", ".join(sorted(abandoned)))
+            self._abandoned_types -= abandoned
         return bool(awaited)
 
     async def _refresh(self, watcher: Watcher) -> None:
@@ -171,11 +182,8 @@ class RegisteredPeers(Peers):
         handled = frozenset(name for versions in self._versions for types in versions for name in types)
         self._missing_types = handled - self._types
 
-        if all(self._types in versions for versions in self._versions):
-            self._announced_at = min(self._announced_at, time.monotonic() + SKIP_LEASE_SECONDS)
-        if abandoned := self._awaited_types - self._missing_types:
-            logger.warning(NO_LONGER_HANDLED, *self._group, sorted(abandoned))
-            self._awaited_types -= abandoned
+        self._abandoned_types |= self._awaited_types - self._missing_types
+        self._awaited_types &= self._missing_types
 
         for snapshot in filter(None, snapshots):
             for registration in snapshot.live_registrations():

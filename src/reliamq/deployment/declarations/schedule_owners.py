@@ -23,7 +23,7 @@ from reliamq.brokers import brokers_of
 from reliamq.deployment.registry.entries import Registration, ScheduleOwner
 from reliamq.deployment.registry.service import read_database_id, service_name, share_origin
 from reliamq.deployment.registry.sessions import Session, has_metadata, open_session
-from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Observed, Snapshot
+from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Observed, Snapshot, is_live
 from reliamq.extensions import AppContext, WorkerContext
 from reliamq.parts._finding_codes import with_code
 from reliamq.runtime.errors import summarize_error
@@ -228,6 +228,7 @@ class ScheduleOwners:
                 each
                 for each in _workers_of(schedule, [snapshot])
                 if (each.value.service, each.value.database_id) == (owner.service, owner.database_id)
+                and not each.value.has_stopped
             ]
             # A registration outlasts its process, so only a renewal proves that the owner runs
             if any(each.written_at > max(started_at, entry.seen_at) for each in workers):
@@ -289,7 +290,7 @@ def _first_owner(schedule: DeclaredSchedule, own: ScheduleOwner, snapshots: Sequ
     workers = [each for each in _workers_of(schedule, snapshots) if each.value.database_id]
     others = [each for each in workers if _is_other_service(own, each.value)]
     if len(others) < len(workers):  # this service has run it too, so only a running one precedes it
-        others = [each for each in others if snapshots[0].age_of(each) < LIVE_SECONDS]
+        others = [each for each in others if is_live(each.value, snapshots[0].age_of(each))]
 
     latest = max(others, key=lambda each: each.written_at, default=None)
     return own if latest is None else ScheduleOwner(latest.value.service, latest.value.database_id)

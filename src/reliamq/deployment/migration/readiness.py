@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from reliamq.deployment.registry.entries import Registration, Role, services_running
-from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
+from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot, is_live
 from reliamq.spi import GroupListing
 
 __all__ = ["Readiness"]
@@ -52,7 +52,7 @@ class Readiness:
         for name, (age, registration) in sorted(latest.items()):
             if registration.role != Role.ONLY or name in moved:
                 continue
-            if age >= LIVE_SECONDS:
+            if not is_live(registration, age):
                 yield f"service '{name}' is not running, and was last seen with only the previous broker"
             elif not set(topics).intersection(registration.topics):
                 yield f"service '{name}' still uses only the previous broker, for other topics"

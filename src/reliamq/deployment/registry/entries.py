@@ -83,6 +83,9 @@ class Registration(_Stored):
         unkeyed_topics: The topics that they publish without a key, although others declare one. 0.4 omits it.
         is_id_unverified: Whether their server has not confirmed `database_id`, which an upgrade may have changed. The
             key and `==` ignore it. 0.4 omits it.
+        takeovers: The topic and the name of each group in which they offer to replace workers with fewer types, and
+            the age of that offer at the time of the write. The key and `==` ignore it. It is None for version 0.4.
+        has_stopped: Whether the last of them has withdrawn. The key and `==` ignore it. 0.4 omits it.
     """
 
     _PREFIX = "presence/"
@@ -102,15 +105,32 @@ class Registration(_Stored):
     key_fields: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
     unkeyed_topics: tuple[str, ...] = ()
     is_id_unverified: bool = field(default=False, compare=False)
+    takeovers: Sequence[tuple[str, str, float]] | None = field(default=None, compare=False)
+    has_stopped: bool = field(default=False, compare=False)
 
     @property
     def key(self) -> str:
         """The key of the entry. Processes with the same configuration share it."""
-        return blake2b(replace(self, processes=(), is_id_unverified=False).encode(0), digest_size=12).hexdigest()
+        configuration = replace(self, processes=(), is_id_unverified=False, takeovers=None, has_stopped=False)
+        return blake2b(configuration.encode(0), digest_size=12).hexdigest()
 
     @property
     def owner(self) -> Service:
         return Service(self.service, self.database_id)
+
+    def types_of(self, group: GroupKey) -> frozenset[str]:
+        """Return the message types that they handle in a group."""
+        return next(
+            (frozenset(types) for topic, name, types in self.handled_types if (topic, name) == group), frozenset()
+        )
+
+    def takeover_ages(self, elapsed: float) -> dict[GroupKey, float]:
+        """Return the age of each offer in `takeovers`, `elapsed` seconds after the write."""
+        return {(topic, name): age + elapsed for topic, name, age in self.takeovers or ()}
+
+    def stopped(self) -> Registration:
+        """Return what remains after the last process. Without types and schedules, it holds up no worker of 0.4."""
+        return replace(self, processes=(), handled_types=(), schedules=(), takeovers=(), has_stopped=True)
 
     def declared_keys(self) -> Iterator[tuple[str, str, tuple[str, ...]]]:
         """Yield the entries of `key_fields`, or their equivalents from version 0.4."""

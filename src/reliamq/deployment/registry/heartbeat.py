@@ -1,20 +1,23 @@
-"""Keeps the registration of a process in a broker's metadata, and deletes obsolete entries."""
+"""Keeps the registration of a process in a broker's metadata, withdraws it, and deletes obsolete entries."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from math import inf
 
 from reliamq.deployment.registry.entries import Leader, Registration
 from reliamq.deployment.registry.identity import ServiceIdentity
-from reliamq.deployment.registry.roster import Roster, current_process
+from reliamq.deployment.registry.roster import Process, Roster, current_process
 from reliamq.deployment.registry.service import share_origin
-from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
+from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, LIVE_SECONDS, TAKEOVER_SECONDS, Observed, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
+from reliamq.runtime.backoff import with_jitter
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Message
@@ -25,6 +28,9 @@ logger = logging.getLogger("reliamq.deployment")
 
 TICK_SECONDS = 1.0
 DENIED_SECONDS = 60.0
+TAKEOVER_RENEWAL_SECONDS = 3.0
+WITHDRAWAL_SECONDS = 3.0
+CONFLICT_SECONDS = 0.2
 REPLACED_SECONDS = 600.0
 """A process deletes the registrations of its own service that are older than this."""
 RETIRED_SECONDS = 7 * 86_400.0
@@ -40,8 +46,10 @@ class Usage:
         topics: The topics that it declares or has published, except external ones.
         roles: How many times it runs a `worker` and a `relay`.
         groups: How many of its workers run each (topic, group).
+        receiving: How many of those workers are not stopping.
         is_held: Returns whether one of those groups must not start yet.
         handled_types: The message types of each group.
+        takeovers: Until when it offers to take over each group, on the monotonic clock.
         schedules: The function of each schedule, by topic and group.
         key_fields: The fields that its keys use, by topic and message type.
         declared_without_key: The topics for which it declares no key.
@@ -53,13 +61,18 @@ class Usage:
         self.topics: set[str] = set()
         self.roles = Counter[str]()
         self.groups = Counter[tuple[str, str]]()
+        self.receiving = Counter[tuple[str, str]]()
         self.is_held: Callable[[tuple[str, str]], bool] = lambda group: False
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
+        self.takeovers: dict[tuple[str, str], float] = {}
         self.schedules: dict[tuple[str, str], str] = {}
         self.key_fields: dict[str, Mapping[str, tuple[str, ...]]] = {}
         self.declared_without_key: set[str] = set()
         self.published_without_key: set[str] = set()
         self.key_mismatches: dict[str, float] = {}
+
+    def current_takeovers(self) -> set[tuple[str, str]]:
+        return {group for group, until in self.takeovers.items() if time.monotonic() < until}
 
     def record_batch(self, topics: set[str], batch: Sequence[Message]) -> None:
         """Record that the process publishes a batch with these topics."""
@@ -79,6 +92,9 @@ class Heartbeat:
         partner: The other broker of a migration, or None.
         usage: A live view of what the process uses.
         service: The service.
+
+    Attributes:
+        registered: The latest registration whose roster is known to include this process, or None.
     """
 
     def __init__(self, watcher: Watcher, partner: Watcher | None, usage: Usage, service: ServiceIdentity) -> None:
@@ -86,7 +102,10 @@ class Heartbeat:
         self._partner = partner
         self._usage = usage
         self._service = service
-        self._done: tuple[Snapshot, int, int] | None = None
+        self.registered: Registration | None = None
+        self._token = uuid.uuid4().hex[:12]
+        self._worker_keys: set[str] = set()  # of the registrations with groups that may list this process
+        self._done: tuple[object, ...] | None = None
         self._has_warned = False
         self._lock = asyncio.Lock()
 
@@ -104,38 +123,95 @@ class Heartbeat:
             if self._watcher.error is None:
                 await self._watcher.try_refresh()
 
+    async def withdraw(self) -> None:
+        """Leave the registrations of a worker, after `run` has ended. If that fails, they expire."""
+        try:
+            async with asyncio.timeout(WITHDRAWAL_SECONDS):
+                while self._worker_keys and self._watcher.error is None:
+                    await self._leave(min(self._worker_keys))
+        except Exception as error:
+            logger.info("cannot withdraw the registration on %s: %s", self._watcher.backend.url, summarize_error(error))
+
     async def _beat(self) -> None:
         async with self._lock:
             await self._write_if_due()
 
     async def _write_if_due(self) -> None:
         watcher = self._watcher
+        usage = self._usage
         if watcher.error is not None:
             return
 
         snapshot = watcher.snapshot or await watcher.refresh()
-        state = (snapshot, len(self._usage.topics), len(+self._usage.groups))
+        state = (snapshot, len(usage.topics), len(+usage.groups), len(+usage.receiving), usage.current_takeovers())
         if state == self._done:
             return
 
         registration = await self._describe(snapshot)
         stored = snapshot.registrations.get(registration.key)
-        process = current_process(+self._usage.roles)
-        roster = Roster() if stored is None else Roster.of(stored.value, time.monotonic() - stored.written_at)
-        registration = replace(registration, processes=roster.renewed_by(process))
-
-        is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS or roster.is_due(process)
+        is_missing = self._is_missing_from(stored)
+        is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS or is_missing
         if is_due and self._should_refresh(registration, snapshot) and await self._service.refresh():
             await self._write_if_due()
             return
 
-        registration = replace(registration, is_id_unverified=self._service.is_unverified)
-        revision = 0 if stored is None else stored.revision
-        if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
+        if registration.groups:  # before the write, which may take effect although it fails
+            self._worker_keys.add(registration.key)
+
+        if is_due and await self._renew(registration, stored):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
                 await watcher.delete(name)
+        elif is_missing and registration.groups:
+            await watcher.refresh()  # for another attempt in the next tick
+            return
 
+        self.registered = registration
+        if not registration.handled_types:  # otherwise a reader could miss both registrations, and skip those types
+            for key in sorted(self._worker_keys - {registration.key}):
+                await self._leave(key)
         self._done = state
+
+    def _is_missing_from(self, stored: Observed[Registration] | None) -> bool:
+        """Return whether a registration lacks anything that the heartbeat of another process would not add."""
+        if self._roster_of(stored).is_due(self._process()):
+            return True
+
+        ages = _takeover_ages(stored)
+        return any(ages.get(group, inf) >= TAKEOVER_RENEWAL_SECONDS for group in self._usage.current_takeovers())
+
+    async def _renew(self, registration: Registration, stored: Observed[Registration] | None) -> bool:
+        roster = self._roster_of(stored).renewed_by(self._process())
+        ages = _takeover_ages(stored) | dict.fromkeys(self._usage.current_takeovers(), 0.0)
+        value = replace(_with(registration, roster, ages), is_id_unverified=self._service.is_unverified)
+        return await self._write(registration.key, value, stored)
+
+    async def _leave(self, key: str) -> None:
+        """Remove this process from the roster of a registration. The last process marks it as stopped."""
+        while (stored := (await self._watcher.refresh()).registrations.get(key)) is not None:
+            roster = self._roster_of(stored)
+            others = roster.without(self._token)
+            value = _with(stored.value, others, _takeover_ages(stored)) if others.ages else stored.value.stopped()
+            if others == roster or await self._write(key, value, stored):
+                break
+            await asyncio.sleep(with_jitter(CONFLICT_SECONDS, 1.0))  # the processes of a host stop together
+
+        self._worker_keys.discard(key)
+
+    def _process(self) -> Process:
+        return current_process(+self._usage.roles, self._token)
+
+    async def _write(self, key: str, registration: Registration, stored: Observed[Registration] | None) -> bool:
+        revision = 0 if stored is None else stored.revision
+        return await self._watcher.write(Registration.name_for(key), registration, revision)
+
+    def _roster_of(self, stored: Observed[Registration] | None) -> Roster:
+        if stored is None:
+            return Roster()
+
+        elapsed = time.monotonic() - stored.written_at
+        if elapsed >= LIVE_SECONDS and stored.value.groups and stored.value in self._watcher.possibly_live():
+            return Roster.after_outage(stored.value)  # the other workers may not have reached the broker again yet
+        return Roster.of(stored.value, elapsed)
 
     def _should_refresh(self, own: Registration, snapshot: Snapshot) -> bool:
         """A process that only publishes keeps no background connection, so it waits for a sign of a move."""
@@ -148,7 +224,7 @@ class Heartbeat:
         groups = tuple(sorted(group for group in +self._usage.groups if not self._usage.is_held(group)))
         partner = "" if self._partner is None else self._partner.identity
         usage = self._usage
-        types = usage.handled_types
+        types = {group: types for group, types in usage.handled_types.items() if usage.receiving[group]}
         now = time.monotonic()
 
         return Registration(
@@ -175,6 +251,16 @@ class Heartbeat:
             self._has_warned = True
             logger.warning(UNWRITABLE, self._watcher.backend.url, summarize_error(error))
         return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
+
+
+def _takeover_ages(stored: Observed[Registration] | None) -> dict[tuple[str, str], float]:
+    ages = {} if stored is None else stored.value.takeover_ages(time.monotonic() - stored.written_at)
+    return {group: age for group, age in ages.items() if age < TAKEOVER_SECONDS}
+
+
+def _with(registration: Registration, roster: Roster, takeover_ages: Mapping[tuple[str, str], float]) -> Registration:
+    takeovers = [(*group, round(age, 1)) for group, age in sorted(takeover_ages.items())]
+    return replace(registration, processes=roster.lines, takeovers=takeovers)
 
 
 def _keyed_by_others(snapshot: Snapshot, topics: set[str]) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from reliamq.deployment.registry.entries import Registration, Service
 from reliamq.deployment.registry.roster import Process, Roster
 from reliamq.deployment.registry.service import share_origin
 from reliamq.deployment.registry.sessions import has_metadata, read_current_snapshot
-from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
+from reliamq.deployment.registry.snapshot import Snapshot, is_live
 from reliamq.spi import Backend, KeepsMetadata
 
 __all__ = ["Process", "RegisteredService", "read_registered_services", "registered_services"]
@@ -32,7 +32,7 @@ class RegisteredService:
         topics: The topics that it declares or publishes.
         groups: The topic and name of each group that it runs, or ran until recently.
         is_live: Whether any of its processes is running.
-        processes: The running processes, with the unnamed ones last. A stopped one remains for up to two minutes.
+        processes: The running processes, with the unnamed ones last. A stopped one may remain for two minutes.
     """
 
     name: str
@@ -68,9 +68,8 @@ def registered_services(snapshots: Iterable[Snapshot]) -> list[RegisteredService
     by_owner: dict[Service, list[_Aged]] = {}
     for registration, age in sorted(entries, key=lambda entry: (not entry[0].database_id, entry[1])):
         owner = registration.owner
-        is_live = age < LIVE_SECONDS
         if owner not in by_owner and (newer := _find_same_service(owner, by_owner)) is not None:
-            if not is_live:  # left from before a restore, or from an outage of the database
+            if not is_live(registration, age):  # left from before a restore, or from an outage of the database
                 continue
             if not owner.database_id:
                 owner = newer
@@ -91,7 +90,7 @@ def _find_same_service(service: Service, known: Collection[Service]) -> Service 
 
 
 def _describe(service: Service, entries: Sequence[_Aged]) -> RegisteredService:
-    live = [(registration, age) for registration, age in entries if age < LIVE_SECONDS]
+    live = [(registration, age) for registration, age in entries if is_live(registration, age)]
     return RegisteredService(
         service.name,
         service.database_id,

@@ -1,4 +1,6 @@
-"""The list of processes in a registration. It only informs operators, and nothing here does I/O.
+"""The list of processes in a registration. Nothing here does I/O.
+
+It informs operators, and tells a stopping worker whether it is the last process of its registration.
 
 A write renews only its author's line, so the number of names is limited to keep the write rate independent of the
 number of processes. Lines store ages instead of times, so that the clocks of the hosts need not agree.
@@ -36,16 +38,19 @@ class Process:
         name: `host:pid`. If it is empty, this stands for one or more processes that cannot be told apart.
         roles: `relay`, `worker` or both, or else `publisher`. Of version 0.3, only `worker` is known.
         version: Its version of reliamq.
+        token: Identifies the writer of a named line, because containers may have the same host name and process id.
     """
 
     name: str
     roles: tuple[str, ...]
     version: str
+    token: str = ""
 
 
-def current_process(roles: Iterable[str]) -> Process:
+def current_process(roles: Iterable[str], token: str) -> Process:
     """Describe this process. Without other roles, it is a publisher."""
-    return Process(f"{socket.gethostname()}:{os.getpid()}", tuple(sorted(roles)) or ("publisher",), _read_version())
+    name = f"{socket.gethostname()}:{os.getpid()}"
+    return Process(name, tuple(sorted(roles)) or ("publisher",), _read_version(), token)
 
 
 @cache
@@ -75,22 +80,38 @@ class Roster:
         ages = {}
         for line in registration.processes:
             match line:
-                case (str(name), tuple(roles), str(version), int(age) | float(age), *_):
+                case (str(name), tuple(roles), str(version), int(age) | float(age), *rest):
                     if 0 <= age < EXPIRY_SECONDS - elapsed:
-                        ages[Process(name, tuple(map(str, roles)), version)] = age + elapsed
+                        token = str(rest[0]) if rest else ""
+                        ages[Process(name, tuple(map(str, roles)), version, token)] = age + elapsed
                 case _:  # it must not stop the heartbeats
                     logger.debug("ignoring the malformed process %r in a registration", line)
         return cls(ages)
+
+    @classmethod
+    def after_outage(cls, registration: Registration) -> Roster:
+        """Return the roster of an expired registration, whose lines are due and last only until their renewal."""
+        return cls(dict.fromkeys(cls.of(registration, 0).ages, RENEWAL_SECONDS))
+
+    @property
+    def lines(self) -> tuple[tuple[Any, ...], ...]:
+        """The value of `Registration.processes`."""
+        return tuple(
+            (each.name, each.roles, each.version, round(age, 1), each.token) for each, age in self.ages.items()
+        )
 
     def is_due(self, process: Process) -> bool:
         """Return whether a process has to add or renew its line."""
         return self.ages.get(self._listed_as(process), RENEWAL_SECONDS) >= RENEWAL_SECONDS
 
-    def renewed_by(self, process: Process) -> tuple[tuple[Any, ...], ...]:
-        """Return `Registration.processes` for a heartbeat of a process."""
-        ages = {**self.ages, self._listed_as(process): 0.0}
-        return tuple((listed.name, listed.roles, listed.version, round(age, 1)) for listed, age in ages.items())
+    def renewed_by(self, process: Process) -> Roster:
+        """Return the roster after a heartbeat of a process."""
+        return Roster({**self.ages, self._listed_as(process): 0.0})
+
+    def without(self, token: str) -> Roster:
+        """Return the roster without the named lines of a writer."""
+        return Roster({process: age for process, age in self.ages.items() if process.token != token})
 
     def _listed_as(self, process: Process) -> Process:
         has_room = sum(1 for listed in self.ages if listed.name) < MAX_NAMES
-        return process if has_room or process in self.ages else replace(process, name="")
+        return process if has_room or process in self.ages else replace(process, name="", token="")

@@ -78,14 +78,14 @@ class Session:
         self._context = copy_context()  # the first publish may come from a handler or a request
         self._heartbeats: list[Heartbeat] = []
         self._has_heartbeats = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._servers: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []  # they make requests to the servers
         self.is_started = False
 
     def serve(self) -> None:
         """Answer requests, without polling or registering. The first request connects."""
-        if not self._tasks:
-            for watcher in self.watchers:
-                self._start(watcher.serve())
+        if not self._servers:
+            self._servers = [self._create_task(watcher.serve()) for watcher in self.watchers]
 
     def start(self) -> None:
         """Connect in the background. Further calls have no effect."""
@@ -106,6 +106,11 @@ class Session:
         """Write the registration of a started session now, instead of with the next heartbeat. Errors are logged."""
         await self._has_heartbeats.wait()
         await asyncio.gather(*(heartbeat.beat_now() for heartbeat in self._heartbeats))
+
+    def is_registered(self, group: tuple[str, str]) -> bool:
+        """Return whether every broker lists this process with the types of a group."""
+        registrations = [heartbeat.registered for heartbeat in self._heartbeats]
+        return self._has_heartbeats.is_set() and all(each and each.types_of(group) for each in registrations)
 
     @contextmanager
     def shared_with_jobs(self, backend: Backend) -> Iterator[None]:
@@ -133,9 +138,12 @@ class Session:
                 watcher.observers.remove(observer)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(self._create_task(work))
+
+    def _create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name="reliamq metadata", context=self._context.copy())
         keep_until_it_ends(task)
-        self._tasks.append(task)
+        return task
 
     async def _send_heartbeats(self, watcher: Watcher, partner: Watcher | None, service: ServiceIdentity) -> None:
         if partner is not None:
@@ -151,7 +159,11 @@ class Session:
 
     async def aclose(self) -> None:
         with anyio.CancelScope(shield=True):
-            await end_tasks(self._tasks)
+            try:
+                await end_tasks(self._tasks)
+                await asyncio.gather(*(heartbeat.withdraw() for heartbeat in self._heartbeats))
+            finally:
+                await end_tasks(self._servers)
 
 
 async def _read_identity(watcher: Watcher) -> None:

@@ -15,7 +15,16 @@ from reliamq.deployment.registry.marks import mark_in
 from reliamq.runtime.stored_json import decode_record
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
-__all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
+__all__ = [
+    "HEARTBEAT_SECONDS",
+    "LIVE_SECONDS",
+    "TAKEOVER_SECONDS",
+    "Observed",
+    "Snapshot",
+    "is_live",
+    "parse",
+    "read_snapshot",
+]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -26,6 +35,8 @@ HEARTBEAT_SECONDS = 7.0
 """A registration is rewritten when it is older than this."""
 LIVE_SECONDS = 20.0
 """A registration that is older than this has no running process."""
+TAKEOVER_SECONDS = 8.0
+"""An offer in `Registration.takeovers` lasts this long. Its worker renews it after each regular read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +92,16 @@ class Snapshot:
 
     def live_entries(self) -> Iterator[Observed[Registration]]:
         """Yield the same registrations with the times of their heartbeats."""
-        return (entry for entry in self.registrations.values() if self.age_of(entry) < LIVE_SECONDS)
+        return (entry for entry in self.registrations.values() if is_live(entry.value, self.age_of(entry)))
 
     def route_of(self, topic: str) -> Route | None:
         entry = self.routes.get(topic)
         return None if entry is None else entry.value
+
+
+def is_live(registration: Registration, age: float) -> bool:
+    """Return whether a registration that was written `age` seconds ago has a running process."""
+    return age < LIVE_SECONDS and not registration.has_stopped
 
 
 async def read_snapshot(backend: KeepsMetadata) -> Snapshot:

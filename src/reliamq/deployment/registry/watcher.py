@@ -33,6 +33,7 @@ SHORT_LEASE_SECONDS = 1.0
 """The same for a route with an announced hold."""
 POLL_SECONDS = 5.0
 CHANGING_POLL_SECONDS = 1.0
+WAITING_POLL_SECONDS = 2.0
 REQUEST_TIMEOUT_SECONDS = 60.0
 STOPPED_SECONDS = 30.0
 """A process has certainly stopped if it has not renewed its registration for this long while the broker was up."""
@@ -68,6 +69,7 @@ class Watcher:
         error: The error of the latest read, or None.
         identity: The broker's identity as `read_identity` last returned it, or an empty string.
         observers: Each is called soon after every read, whether it succeeds or fails.
+        waited_at: When a worker last waited for another one, on the monotonic clock. Reads are more frequent then.
     """
 
     def __init__(self, backend: Backend, role: Role, environment: str | None = None) -> None:
@@ -78,6 +80,7 @@ class Watcher:
         self.error: Exception | None = None
         self.identity = ""
         self.observers: list[Callable[[], None]] = []
+        self.waited_at = -math.inf
         self._requests = asyncio.Queue[_Request]()
         self._fail_open_until = -math.inf
         self._readable_since = -math.inf
@@ -114,7 +117,8 @@ class Watcher:
 
         has_watched = snapshot.read_at >= self._readable_since + STOPPED_SECONDS
         limit = STOPPED_SECONDS if has_watched else LONGEST_OUTAGE_SECONDS
-        return [entry.value for entry in snapshot.registrations.values() if snapshot.age_of(entry) < limit]
+        entries = snapshot.registrations.values()
+        return [entry.value for entry in entries if snapshot.age_of(entry) < limit and not entry.value.has_stopped]
 
     # --- requests --------------------------------------------------------------------------------------------------
 
@@ -255,11 +259,15 @@ class Watcher:
         while True:
             if await self._poll_once():
                 backoff.reset()
-                routes = () if self.snapshot is None else self.snapshot.routes.values()
-                is_changing = any(entry.value.is_changing for entry in routes)
-                await asyncio.sleep(CHANGING_POLL_SECONDS if is_changing else POLL_SECONDS)
+                await asyncio.sleep(self._poll_seconds())
             else:
                 await asyncio.sleep(backoff.longer())
+
+    def _poll_seconds(self) -> float:
+        routes = () if self.snapshot is None else self.snapshot.routes.values()
+        if any(entry.value.is_changing for entry in routes):
+            return CHANGING_POLL_SECONDS
+        return WAITING_POLL_SECONDS if time.monotonic() < self.waited_at + POLL_SECONDS else POLL_SECONDS
 
     async def _poll_once(self) -> bool:
         """Read the metadata, and return False if that should be retried soon."""

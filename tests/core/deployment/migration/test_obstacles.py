@@ -127,7 +127,9 @@ async def test_a_hold_that_does_not_drain_is_given_up_and_tried_again(system, ca
 @pytest.mark.parametrize("fault", ["down", "frozen"])
 async def test_either_broker_may_be_down_for_a_minute(system, broker, state, fault):
     async with system.under_load():
-        await migrate(system)
+        await system.deploy("shop", NEW, OLD)
+        if state != "waiting":
+            await system.deploy("billing", NEW, OLD)
         await system.wait_for_state(state, topic="orders")
 
         getattr(system, fault).add(broker)
@@ -135,6 +137,9 @@ async def test_either_broker_may_be_down_for_a_minute(system, broker, state, fau
         if fault == "down":
             assert not (await system.migration()).is_complete
         getattr(system, fault).clear()
+
+        if state == "waiting":
+            await system.deploy("billing", NEW, OLD)
         await system.wait_for_state("done")
 
     await system.assert_every_order_is_finished_once_and_in_order()
