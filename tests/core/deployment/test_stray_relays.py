@@ -14,11 +14,13 @@ import pytest
 from reliamq import ConfigurationError, Tenant, outbox
 from reliamq.app import Internals
 from reliamq.deployment.state import forget_former_brokers
+from reliamq.spi import BrokerUnavailable
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.memory_log import MemoryBroker
 from tests.support.outbox import running
 from tests.support.services import Order, Service, broker_in, logged
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 __all__ = ["broker"]
@@ -46,8 +48,8 @@ async def relaying(process):
 
 
 @asynccontextmanager
-async def outliving(first, second):
-    """Start a second relay beside the first one, and then stop the first."""
+async def outliving(first, second, *, before=lambda: None, overlap=0):
+    """Start a second relay beside the first one, and stop the first after `overlap` seconds."""
     started = anyio.Event()
     stop = anyio.Event()
 
@@ -59,10 +61,32 @@ async def outliving(first, second):
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(run_first)
         await started.wait()
+        before()
         async with relaying(second):
+            await anyio.sleep(overlap)
             stop.set()
             await anyio.sleep(10)
             yield
+
+
+class FailingBroker(MemoryBroker):
+    """Its identity and its metadata can become unavailable."""
+
+    is_refusing = False
+    is_hanging = False
+
+    def refuse(self):
+        self.is_refusing = True
+
+    def hang(self):
+        self.is_hanging = True
+
+    async def notes(self, pattern, limit):
+        if self.is_hanging:
+            await anyio.sleep(30)
+        if self.is_hanging or self.is_refusing:
+            raise BrokerUnavailable("memory-log://broker", "it is down")
+        return await super().notes(pattern, limit)
 
 
 def in_memory(folder, server, host="broker"):
@@ -101,6 +125,25 @@ async def check_laptop(folder, caplog, **settings):
 async def test_a_laptop_takes_no_orders_from_production(tmp_path, caplog, virtual_time):
     """O11"""
     await check_laptop(tmp_path, caplog)
+
+
+@pytest.mark.parametrize("overlap", [3, *full(60)])
+@pytest.mark.parametrize("failure", ["refuse", "hang"])
+async def test_a_new_broker_is_used_once_the_relays_of_a_dead_one_have_stopped(
+    tmp_path, caplog, virtual_time, failure, overlap
+):
+    """C17"""
+    dead = FailingBroker()
+    old = in_memory(tmp_path, dead)
+    new = in_memory(tmp_path, MemoryBroker(), "new")
+
+    async with outliving(old, new, before=getattr(dead, failure), overlap=overlap):
+        assert not is_waiting(new)
+        await new.add([1])
+        async with running(new.app.run_worker):
+            await eventually(lambda: new.handled == [1], seconds=5)
+
+    assert not logged(caplog, "belongs to another environment")
 
 
 @pytest.mark.full
@@ -161,6 +204,33 @@ class TestAnUnrelatedBroker:
             async with relaying(production(tmp_path)) as shop, running(shop.app.run_worker):
                 await eventually(lambda: shop.handled == [1])
                 assert not await shop.audit("former broker")
+
+    async def test_staging_does_not_take_over_during_an_outage_or_a_restart_in_it(self, tmp_path):
+        server = FailingBroker()
+        shop = in_memory(tmp_path, server)
+        staging = in_memory(tmp_path, MemoryBroker(), "staging")
+        stop = anyio.Event()
+
+        async with shop.app, anyio.create_task_group() as tasks:
+            tasks.start_soon(shop.app.run_relay, stop)
+            await anyio.sleep(1)
+            async with relaying(staging):
+                await anyio.sleep(20)
+                server.refuse()
+                await staging.add([1])
+                await anyio.sleep(100)
+                stop.set()
+                await anyio.sleep(100)
+                assert await pending_and_kept(staging) == (1, 0)
+
+    async def test_a_relay_waits_while_the_relays_of_a_dead_broker_run(self, tmp_path):
+        server = FailingBroker()
+        async with relaying(in_memory(tmp_path, server)):
+            server.refuse()
+            async with relaying(in_memory(tmp_path, MemoryBroker(), "new")) as new:
+                await new.add([1])
+                await anyio.sleep(100)
+                assert await pending_and_kept(new) == (1, 0)
 
     async def test_a_broker_can_be_forgotten_once_its_relays_have_stopped(self, tmp_path):
         new = production(tmp_path, broker=broker_in(tmp_path, "new"))

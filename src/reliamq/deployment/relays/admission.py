@@ -32,6 +32,8 @@ logger = logging.getLogger("reliamq.deployment")
 RENEWAL_SECONDS = LIVE_SECONDS / 3
 WAITING_SECONDS = 2.0
 TIMEOUT_SECONDS = 20.0
+LAST_IDENTITY_SECONDS = 1.0
+"""A stopping relay waits only this long for its brokers, which leaves time to write its record."""
 REMINDER_SECONDS = 600.0
 
 
@@ -85,6 +87,8 @@ class RelayAdmission:
 
     async def _stop(self, run: JobRun) -> None:
         if self._is_production and self._started_at < inf:
+            # A successor does not keep waiting for a broker that is gone
+            await self._comparison.identify_brokers(LAST_IDENTITY_SECONDS)
             record = replace(self._comparison.record(self._started_at), has_stopped=True)
             await change_relays(run.databases, {self._name: record}, ())
 
@@ -129,9 +133,9 @@ class RelayAdmission:
 
     def _is_blocking(self, conflict: Conflict) -> bool:
         is_newer = conflict.relay.written_at > self._first_seen[conflict.identity]
-        # A relay does not read the identity again when it stops, so its last record may be from before a wipe
+        # Version 0.4 does not read the identity again when it stops, so its last record may be from before a wipe
         may_be_outdated = not conflict.identity or (conflict.has_same_url and conflict.relay.record.has_stopped)
-        if is_newer and not may_be_outdated:
+        if is_newer and not may_be_outdated and not conflict.is_unreachable:
             self._renewed.add(conflict.identity)
 
         own = self._comparison.record(self._started_at)

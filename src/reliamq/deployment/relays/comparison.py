@@ -45,6 +45,7 @@ class Comparison:
         self._brokers = {name or DEFAULT_BROKER: members_of(backend) for name, (backend, _) in brokers.items()}
         self._members = [member for members in self._brokers.values() for member in members]
         self._identities: dict[str, str] = {}
+        self._unreachable: set[str] = set()
         self._partners: set[str] = set()
 
     def record(self, started_at: float = inf) -> RelayRecord:
@@ -53,10 +54,11 @@ class Comparison:
             for name, members in self._brokers.items()
         }
         is_networked = any(member.capabilities.networked for member in self._members)
-        return RelayRecord(self._settings.outbox.keep.total_seconds(), brokers, is_networked, started_at)
+        keep = self._settings.outbox.keep.total_seconds()
+        return RelayRecord(keep, brokers, is_networked, started_at, unreachable=sorted(map(masked, self._unreachable)))
 
-    async def identify_brokers(self) -> None:
-        await asyncio.gather(*map(self._identify, self._members))
+    async def identify_brokers(self, seconds: float = BROKER_TIMEOUT_SECONDS) -> None:
+        await asyncio.gather(*(self._identify(member, seconds) for member in self._members))
 
     async def conflicts_with(self, others: Sequence[StoredRelay]) -> Sequence[Conflict]:
         """Return the relays with unrelated brokers. Call `identify_brokers` first."""
@@ -75,9 +77,15 @@ class Comparison:
         return [conflict for conflict in await self.conflicts_with(others) if not conflict.has_same_url]
 
     def describe(self, conflict: Conflict) -> Finding:
+        problem = "its database belongs to another environment"
         fix = "Set RELIAMQ_DATABASE to the database of this process's own environment"
         if self.is_production:
-            fix += '. If it is that already, follow "Other processes on the database" in the manual'
+            problem = "its other relays use another broker"
+            fix = (
+                "To change the broker, set previous_broker to the old one; if that is drained or gone for good, stop "
+                "its relays and run 'reliamq forget-broker MODULE:APP'. If this is another environment's database, "
+                "correct RELIAMQ_DATABASE"
+            )
 
         broker = f"another server at {conflict.url}" if conflict.has_same_url else conflict.url
         finding = Finding(
@@ -89,16 +97,19 @@ class Comparison:
             f"Its production relays send to {broker}. Their consumers would never receive the messages that this "
             "process sends, so it leaves the outbox alone.",
             fix,
-            problem="its database belongs to another environment",
+            problem=problem,
         )
         return with_code(finding, Reason.UNRELATED_BROKER)
 
-    async def _identify(self, member: Backend) -> None:
+    async def _identify(self, member: Backend, seconds: float) -> None:
         try:
-            async with asyncio.timeout(BROKER_TIMEOUT_SECONDS):
+            async with asyncio.timeout(seconds):
                 self._identities[member.url] = await identify(member)
         except (ReliamqError, OSError) as error:  # the publishers and the consumers report the outage
             logger.debug("cannot read the identity of %s: %s", masked(member.url), summarize_error(error))
+            self._unreachable.add(member.url)
+        else:
+            self._unreachable.discard(member.url)
 
     async def _read_partners(self, member: Backend) -> None:
         """Find the brokers that topics have moved from or to. Between those, the routes decide which relay sends."""

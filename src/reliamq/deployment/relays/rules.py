@@ -24,12 +24,14 @@ class Conflict:
         url: The URL of its broker, without secrets.
         identity: The identity of that broker.
         has_same_url: Whether this process uses that URL too. The broker was wiped, or the URL leads to two servers.
+        is_unreachable: Whether that relay could not reach the broker when it wrote its record.
     """
 
     relay: StoredRelay
     url: str
     identity: str
     has_same_url: bool
+    is_unreachable: bool
 
 
 def is_live(relay: StoredRelay) -> bool:
@@ -50,7 +52,9 @@ def find_conflicts(own: RelayRecord, others: Iterable[StoredRelay], *, is_produc
             theirs = other.record.brokers[name]
             if not _have_common_broker(ours.items(), theirs.items(), is_production):
                 url, identity = next(iter(theirs.items()))
-                conflicts.append(Conflict(other, url, identity, has_same_url=not ours.keys().isdisjoint(theirs)))
+                has_same_url = not ours.keys().isdisjoint(theirs)
+                is_unreachable = theirs.keys() <= set(other.record.unreachable)
+                conflicts.append(Conflict(other, url, identity, has_same_url, is_unreachable))
     return conflicts
 
 
@@ -75,7 +79,7 @@ def must_wait(own: RelayRecord, conflict: Conflict, *, is_production: bool, was_
         own: The relay. Its `started_at` is infinite until it is admitted.
         conflict: The other one.
         is_production: Whether the relay has the production profile.
-        was_renewed: Whether it has seen the other broker's relays at work. It then keeps waiting while they restart.
+        was_renewed: Whether it has seen the other relays reach their broker. It then keeps waiting while they restart.
     """
     other = conflict.relay
     if is_production and own.started_at < other.record.started_at:

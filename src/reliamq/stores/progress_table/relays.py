@@ -28,6 +28,7 @@ class RelayRecord:
         is_networked: Whether any of these brokers is a server.
         started_at: When it began to send, by its own clock.
         has_stopped: Whether it has shut down cleanly.
+        unreachable: The URLs in `brokers` that did not respond directly before the write. 0.4 omits it.
     """
 
     keep: float
@@ -35,6 +36,7 @@ class RelayRecord:
     is_networked: bool
     started_at: float
     has_stopped: bool = False
+    unreachable: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
