@@ -59,6 +59,7 @@ class Barrier:
         self._topic = topic
         self._hold_seconds = MIN_HOLD_SECONDS
         self._written: Observed[Route] | None = None
+        self._in_doubt: Route | None = None  # its write has failed or was cancelled, and may have taken effect
 
     @property
     def route(self) -> Route:
@@ -137,17 +138,23 @@ class Barrier:
 
     async def release(self) -> None:
         """Let the publishers continue, unless the topic has switched. If that fails, another process does it later."""
-        if self.route.phase not in (Phase.ANNOUNCED, Phase.HOLDING):
-            return
-
         with anyio.move_on_after(RELEASE_SECONDS, shield=True):
             try:
-                await self.advance(reopened(self.route))
+                if self._in_doubt is not None:
+                    entry = (await self._watcher.refresh()).routes.get(self._topic)
+                    if entry is not None and entry.value == self._in_doubt:
+                        self._written = entry
+
+                if self.route.phase in (Phase.ANNOUNCED, Phase.HOLDING):
+                    await self.advance(reopened(self.route))
             except ReliamqError as error:
                 logger.warning("topic '%s' is held until that times out: %s", self._topic, summarize_error(error))
 
     async def _write(self, route: Route, revision: int) -> bool:
+        self._in_doubt = route
         is_written = await self._watcher.write_route(self._topic, route, revision)
+        self._in_doubt = None
+
         snapshot = self._watcher.snapshot
         entry = None if snapshot is None else snapshot.routes.get(self._topic)
 

@@ -25,7 +25,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks, end_tasks
-from reliamq.spi import GroupListing, GroupSpec, ListsGroups, NotPermitted, TopicSpec
+from reliamq.spi import GroupListing, GroupSpec, ListsGroups, NotPermitted, ReliamqError, TopicSpec
 
 __all__ = ["Coordinator"]
 
@@ -39,6 +39,7 @@ DRAINED_SECONDS = 60.0
 LEADER_RENEWAL_SECONDS = 4.0
 LEADER_SECONDS = 12.0
 RESIGNATION_SECONDS = 60.0
+LAST_REQUEST_SECONDS = 1.0
 
 
 class Coordinator:
@@ -71,6 +72,19 @@ class Coordinator:
         finally:
             with anyio.CancelScope(shield=True):
                 await end_tasks(self._attempts.values())
+                await self._resign()
+
+    async def _resign(self) -> None:
+        """Let another process lead at once. If one does already, it only has to be elected again."""
+        if self._is_leader:
+            with anyio.move_on_after(LAST_REQUEST_SECONDS):
+                try:
+                    await self._target.delete(Leader.name_for(self._leader_key()))
+                except ReliamqError as error:  # the entry expires
+                    logger.debug("cannot resign as the leader of the migration: %s", summarize_error(error))
+
+    def _leader_key(self) -> str:
+        return blake2b("\n".join(sorted(self._usage.topics)).encode(), digest_size=12).hexdigest()
 
     def _report(self, error: Exception) -> None:
         if isinstance(error, NotPermitted):  # another process may have more permissions
@@ -109,7 +123,7 @@ class Coordinator:
     async def _lead(self) -> bool:
         """Become or stay the leader, unless another process is, and return whether this one is."""
         target = self._target
-        key = blake2b("\n".join(sorted(self._usage.topics)).encode(), digest_size=12).hexdigest()
+        key = self._leader_key()
         snapshot = target.snapshot
         if snapshot is None or self._is_leader:
             snapshot = await target.refresh()

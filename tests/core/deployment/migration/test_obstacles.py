@@ -1,11 +1,14 @@
 """A migration waits for what is not ready, says so, and survives outages and processes with the old settings."""
 
+import asyncio
 import logging
+import time
 
 import anyio
 import pytest
 
 from reliamq import Rejected
+from reliamq.deployment.migration.coordinator import LEADER_RENEWAL_SECONDS, LEADER_SECONDS
 from tests.core.deployment.migration.system import NEW, OLD, Order
 from tests.support.waiting import eventually
 
@@ -167,3 +170,39 @@ async def test_after_the_cutover_a_process_starts_without_the_previous_broker(sy
     await system.place()
 
     await system.assert_every_order_is_finished_once_and_in_order()
+
+
+@pytest.mark.full
+async def test_a_migration_does_not_wait_for_a_coordinator_that_has_stopped(system):
+    """C17"""
+    await system.deploy("shop", NEW, OLD)
+    await anyio.sleep(10)
+    await system.deploy("billing", NEW, OLD)
+    await system.deploy("shop", NEW, OLD)
+    stopped_at = time.monotonic()
+
+    await system.wait_for_state("switching", topic="orders")
+    assert time.monotonic() - stopped_at < LEADER_SECONDS - LEADER_RENEWAL_SECONDS
+
+
+@pytest.mark.full
+async def test_a_coordinator_that_stops_while_it_writes_a_hold_releases_the_topic(system, monkeypatch):
+    """C17"""
+    write = system.brokers[OLD].write
+    is_held = anyio.Event()
+
+    async def write_slowly(notes):
+        revisions = await write(notes)
+        if not is_held.is_set() and b"route/orders" in notes[0].content and b"holding" in notes[0].content:
+            is_held.set()
+            await anyio.sleep(2)
+        return revisions
+
+    monkeypatch.setattr(system.brokers[OLD], "write", write_slowly)
+    await migrate(system)
+    await eventually(is_held.is_set)
+    await asyncio.gather(system.deploy("shop", NEW, OLD), system.deploy("billing", NEW, OLD))
+
+    number = await system.place()
+    await eventually(lambda: system.charged)
+    assert system.charged[0][1] - system.placed[number] < 3
