@@ -118,7 +118,7 @@ class RegisteredPeers(Peers):
         waits.update(Reason.LEFT_TO_PEERS, applies=bool(awaited) and is_taken_over(self._group, self._types, watchers))
         if awaited:
             for watcher in watchers:
-                watcher.waited_at = now
+                watcher.poll_often()
 
         if self._has_narrower_peer() and can_take_over(health):
             self._session.usage.takeovers[self._group] = now + OFFER_SECONDS

@@ -69,7 +69,6 @@ class Watcher:
         error: The error of the latest read, or None.
         identity: The broker's identity as `read_identity` last returned it, or an empty string.
         observers: Each is called soon after every read, whether it succeeds or fails.
-        waited_at: When a worker last waited for another one, on the monotonic clock. Reads are more frequent then.
     """
 
     def __init__(self, backend: Backend, role: Role, environment: str | None = None) -> None:
@@ -80,7 +79,7 @@ class Watcher:
         self.error: Exception | None = None
         self.identity = ""
         self.observers: list[Callable[[], None]] = []
-        self.waited_at = -math.inf
+        self._polls_often_until = -math.inf
         self._requests = asyncio.Queue[_Request]()
         self._fail_open_until = -math.inf
         self._readable_since = -math.inf
@@ -263,11 +262,15 @@ class Watcher:
             else:
                 await asyncio.sleep(backoff.longer())
 
+    def poll_often(self) -> None:
+        """Read more often for a few seconds, because messages wait for a change of the metadata."""
+        self._polls_often_until = time.monotonic() + POLL_SECONDS
+
     def _poll_seconds(self) -> float:
         routes = () if self.snapshot is None else self.snapshot.routes.values()
         if any(entry.value.is_changing for entry in routes):
             return CHANGING_POLL_SECONDS
-        return WAITING_POLL_SECONDS if time.monotonic() < self.waited_at + POLL_SECONDS else POLL_SECONDS
+        return WAITING_POLL_SECONDS if time.monotonic() < self._polls_often_until else POLL_SECONDS
 
     async def _poll_once(self) -> bool:
         """Read the metadata, and return False if that should be retried soon."""

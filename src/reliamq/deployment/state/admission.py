@@ -53,3 +53,6 @@ def _update(watchers: Sequence[Watcher], worker: WorkerContext, groups: Collecti
 
         worker.update_wait(key, Reason.GROUP_SUSPENDED, applies=found is not None, detail=str(found))
         worker.update_wait(key, Reason.METADATA_UNREAD, applies=False)
+        if found is not None:
+            for watcher in watchers:
+                watcher.poll_often()
