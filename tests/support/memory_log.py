@@ -99,6 +99,9 @@ class MemoryBroker:
         """Return a new client of this broker. The settings are those of `LogSettings`."""
         return LogBackend("memory-log", URL, CAPABILITIES, lambda: FaultyLog(self, policy), (), LogSettings(**settings))
 
+    def note_at(self, place: str) -> Note:
+        return self._notes[place]
+
     async def create(self, topics: Sequence[str]) -> None:
         pass
 

@@ -5,7 +5,8 @@ properties are checked:
 
 - loss: when the broker reports no lag, every confirmed message has been handled.
 - order: a handler starts only after the previous message with its key has been handled. Duplicates are allowed.
-- progress: the lag reaches zero within `RECOVERY_SECONDS`, and no consuming worker ends by itself.
+- progress: no job waits without a cause (see `causes.py`), the lag reaches zero within `RECOVERY_SECONDS`, and
+  no consuming worker ends by itself.
 
 `python -m tests.system.simulation.simulation SEED` prints the trace of a run.
 """
@@ -17,18 +18,22 @@ import itertools
 import random
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 import anyio
+import pytest
 from pydantic import BaseModel
 
 from reliamq import Delivery, Reliamq, Settings
 from reliamq.spi import BrokerUnavailable, Rejected, Unconfirmed
 from tests.support.memory_log import Fault, FaultPolicy, FaultyLog, MemoryBroker
 from tests.support.waiting import eventually
-from tests.system.simulation.processes import START_TIME, Process, run_repeatably
+from tests.system.simulation.causes import LIMIT_SECONDS, LONGEST_HANDLER_SECONDS, Causes
+from tests.system.simulation.processes import START_TIME, Process, current_process, run_repeatably
+from tests.system.simulation.stopwatch import Stopwatch
 
 SEED_VARIABLE = "SIMULATION_SEED"
 REPLAY_COMMAND = ".venv/bin/pytest tests/system/simulation -k random_faults"
@@ -91,11 +96,15 @@ class Simulation:
         self._confirmed: set[int] = set()
         self._handled: set[int] = set()
         self._violations: list[str] = []
+        self._causes = Causes(self._broker, self._workers, self._unreachable)
+        self._stopwatch = Stopwatch(self._find_waiting, LIMIT_SECONDS, self._report)
 
     def run(self) -> None:
         """Run the simulation, and raise `SimulationFailure` for the first violation."""
         try:
-            run_repeatably(self._main, self._seed)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr("socket.gethostname", lambda: process.name if (process := current_process()) else "")
+                run_repeatably(self._main, self._seed)
         except Exception as error:
             raise SimulationFailure(self._seed, f"unexpected error: {error!r}") from error
 
@@ -110,9 +119,10 @@ class Simulation:
                 tasks.create_task(self._supervise())
             publishing = tasks.create_task(self._keep_publishing(publisher))
 
-            if self._fault_seconds:
-                await self._inject_faults()
-            await self._check_recovery(publisher)
+            async with self._stopwatch.running():
+                if self._fault_seconds:
+                    await self._inject_faults()
+                await self._check_recovery(publisher)
 
             publishing.cancel()
             self._is_ending = True
@@ -125,6 +135,12 @@ class Simulation:
     def _report(self, violation: str) -> None:
         self._record(f"VIOLATION of {violation}")
         self._violations.append(violation)
+
+    def _find_waiting(self) -> Iterator[tuple[str, str | None]]:
+        """Yield the first unhandled job of each key. It is the cause for which the later ones wait."""
+        first_jobs = {number % KEYS: number for number in sorted(self._confirmed - self._handled, reverse=True)}
+        for key, number in first_jobs.items():
+            yield f"job {number} after {self._causes.starts[key]} attempts for its key", self._causes.of(key)
 
     def _create_app(self, worker: Process | None) -> Reliamq:
         connect = partial(Connection, self._broker, partial(self._network_fault, worker), self._random)
@@ -169,7 +185,8 @@ class Simulation:
             nonlocal has_consumed
             has_consumed = True
             if not worker.is_killed:
-                await self._handle(worker, job.number, delivery.attempt)
+                with self._causes.handling(worker, job.number % KEYS, delivery):
+                    await self._handle(worker, job.number, delivery.attempt)
 
         try:
             async with app:
@@ -185,7 +202,7 @@ class Simulation:
         if number >= KEYS and number - KEYS not in self._handled:
             self._report(f"order: job {number} started before job {number - KEYS} was handled")
 
-        await asyncio.sleep(self._random.uniform(0, 3 if self._has_faults else 0.1))
+        await asyncio.sleep(self._random.uniform(0, LONGEST_HANDLER_SECONDS if self._has_faults else 0.1))
 
         if self._has_faults and attempt <= LAST_FAILING_ATTEMPT and self._random.random() < HANDLER_ERROR_RATE:
             self._record(f"handler error: {worker.name}, job {number}")
@@ -202,6 +219,7 @@ class Simulation:
             return None
 
         fault = self._random.choice(list(Fault))
+        self._causes.note_packet_loss(worker)
         self._record(f"{fault.value}: {worker.name if worker else 'publisher'}, {operation}")
         return fault
 

@@ -5,7 +5,8 @@ import os
 import pytest
 
 from reliamq.consuming.peers import Peers
-from tests.system.simulation.operations.plan import WEIGHTS, choose_steps
+from tests.support.tiers import full
+from tests.system.simulation.operations.plan import WEIGHTS, Step, choose_steps
 from tests.system.simulation.operations.simulation import OperatorSimulation
 from tests.system.simulation.simulation import SEED_VARIABLE
 
@@ -24,8 +25,8 @@ def seeds():
     return [pytest.param(seed, marks=mark) for seed, mark in marks.items()]
 
 
-def simulate(seed):
-    simulation = OperatorSimulation(seed)
+def simulate(seed, steps=None):
+    simulation = OperatorSimulation(seed, steps)
     try:
         simulation.run()
     finally:
@@ -40,11 +41,24 @@ def is_found(violation, actions):
 
 
 @pytest.mark.parametrize("seed", seeds())
-def test_random_operations_neither_lose_nor_repeat_an_effect(seed):
+def test_random_operations_neither_lose_nor_repeat_nor_stall_an_effect(seed):
+    """C17"""
     simulation = simulate(seed)
 
     assert simulation.violations == []
     assert simulation.payments
+
+
+@pytest.mark.parametrize("seed", [1, *full(*range(2, 6))])
+def test_rolling_deploys_and_a_canary_log_no_warning(seed):
+    actions = ["deploy shop", "canary billing", "deploy billing", "deploy billing", "roll_back billing"]
+    simulation = simulate(seed, [Step(*action.split()) for action in actions])
+
+    # The handlers fail on purpose, and the shop keeps publishing refunds after their handler is gone
+    expected = ("a transient error", "the last worker that handled Refund has stopped")
+    warnings = [line for lines in simulation.trace.unread.values() for line in lines]
+    assert [line for line in warnings if not any(text in line for text in expected)] == []
+    assert simulation.violations == []
 
 
 def test_the_seeds_of_the_full_tier_cover_every_action():
@@ -79,3 +93,17 @@ def test_the_simulation_finds_an_old_worker_that_skips_a_new_type(monkeypatch):
     monkeypatch.setattr("reliamq.deployment.declarations.handled_types.RegisteredPeers.handle", Peers.handle)
 
     assert is_found("loss", "deploy billing")
+
+
+@pytest.mark.full
+def test_the_simulation_finds_a_group_that_waits_for_a_stopped_canary(monkeypatch):
+    async def stay_registered(heartbeat, key):
+        heartbeat._worker_keys.discard(key)
+
+    def has_wider_peer(group, types, watchers):
+        return all(any(types < peer.types_of(group) for peer in watcher.possibly_live()) for watcher in watchers)
+
+    monkeypatch.setattr("reliamq.deployment.registry.heartbeat.Heartbeat._leave", stay_registered)
+    monkeypatch.setattr("reliamq.deployment.declarations.handled_types.is_taken_over", has_wider_peer)
+
+    assert is_found("progress", "canary billing")

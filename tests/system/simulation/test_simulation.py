@@ -13,6 +13,7 @@ from tests import ROOT
 from tests.support.memory_log import MemoryBroker
 from tests.support.tiers import full
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.system.simulation.causes import LIMIT_SECONDS
 from tests.system.simulation.processes import Process, run_repeatably
 from tests.system.simulation.simulation import FAULTS, KEYS, MESSAGES, SEED_VARIABLE, Job, Simulation, SimulationFailure
 
@@ -36,7 +37,7 @@ def trace() -> list[str]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_faults_cause_no_loss_reordering_or_stall(seed: int) -> None:
-    """C1 C2 C3"""
+    """C1 C2 C3 C17"""
     simulate(seed)
 
 
@@ -99,8 +100,17 @@ class StallingBroker(MemoryBroker):
         return await super().read("empty", partition, after)
 
 
+class HesitatingBroker(MemoryBroker):
+    """Delivers every job, but those of one partition late."""
+
+    async def read(self, topic, partition, after):
+        await asyncio.sleep(2 * LIMIT_SECONDS if (partition, after) == (0, 0) else 0)
+        return await super().read(topic, partition, after)
+
+
 @pytest.mark.parametrize(
-    ("broker", "check"), [(LosingBroker, "loss"), (ReorderingBroker, "order"), (StallingBroker, "progress")]
+    ("broker", "check"),
+    [(LosingBroker, "loss"), (ReorderingBroker, "order"), (StallingBroker, "progress"), (HesitatingBroker, "progress")],
 )
 def test_each_check_detects_a_broken_broker_and_prints_the_replay_command(broker, check: str) -> None:
     with pytest.raises(SimulationFailure, match=rf"^{check}: .*\nSeed: 7\n.* SIMULATION_SEED=7 \S*pytest "):

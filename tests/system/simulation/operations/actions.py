@@ -9,7 +9,7 @@ from dataclasses import replace
 import anyio
 
 from tests.system.simulation.operations import recovery
-from tests.system.simulation.operations.applications import AUDIT, PUBLISHED_TOPIC, Release
+from tests.system.simulation.operations.applications import AUDIT, PUBLISHED_TOPIC, Refund, Release
 from tests.system.simulation.operations.services import Service
 from tests.system.simulation.operations.system import System, broker_url
 from tests.system.simulation.operations.traffic import Traffic
@@ -33,6 +33,17 @@ class Actions:
         """Deploy the release that was rolled back, or else a new one, in which billing also handles refunds."""
         release = service.reverted or replace(service.release, handles_refunds=service is self._system.billing)
         return await self._deploy(service, release, self._random.uniform(0, 5))
+
+    async def canary(self, service: Service) -> bool:
+        """Add one process that also handles refunds, send some, and stop it again."""
+        canary = await service.add_replica(replace(service.release, handles_refunds=True))
+        for _ in range(3):
+            self._traffic.send(2, Refund)
+            await anyio.sleep(self._random.uniform(0, 3))
+
+        is_ready = not canary.problems()
+        await service.remove_replica(canary)
+        return is_ready
 
     async def roll_back(self, service: Service) -> bool:
         """Deploy an earlier release with its settings, and do nothing else."""
@@ -111,10 +122,10 @@ class Actions:
         await service.stop_laptops()
         self._system.checker.check_repeats()
 
-        service.database.restore()
+        with self._system.checker.restoring(service.name):
+            service.database.restore()
         service.database.advance_sequences()
-        if service is self._system.billing:
-            self._system.checker.note_restore()
+        service.groups.note_restore()
 
         await service.roll_out()
         return await self.repair(service.peer)

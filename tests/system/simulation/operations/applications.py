@@ -61,6 +61,10 @@ class Release:
     def groups(self) -> tuple[str, ...]:
         return (self.group, AUDIT) if self.has_audit else (self.group,)
 
+    @property
+    def brokers(self) -> set[str]:
+        return set(filter(None, (self.broker, self.previous_broker)))
+
     def __str__(self) -> str:
         return ", ".join(f"{name}={value}" for name, value in vars(self).items() if value)
 

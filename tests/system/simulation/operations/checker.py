@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from tests.system.simulation.operations.applications import AUDIT, BILLING, CHARGE, SHOP, TRACK
 from tests.system.simulation.operations.servers import Database
@@ -26,6 +28,7 @@ class Checker:
         refunds: The refunds since whose creation billing has always had a handler for them.
         has_audit: Whether billing has that handler. After a rollback, it also owes the orders that it has missed.
         direct: The refunds that bypass the outbox, so that neither a check nor a repair covers them.
+        undone: The handler and the number of each effect that a restore has undone.
     """
 
     def __init__(self, databases: dict[str, Database], *, has_audit: bool) -> None:
@@ -33,6 +36,7 @@ class Checker:
         self.refunds: set[int] = set()
         self.has_audit = has_audit
         self.direct: set[int] = set()
+        self.undone: set[tuple[str, int]] = set()
         self._databases = databases
 
     def missing(self) -> dict[str, set[int]]:
@@ -59,8 +63,17 @@ class Checker:
         missing = self.missing()
         return {handler: missing[handler] - uncovered for handler in HANDLERS_OF_PUBLISHER[publisher]}
 
-    def note_restore(self) -> None:
-        self.refunds -= self.direct.difference(self.effects(CHARGE))
+    @contextmanager
+    def restoring(self, service: str) -> Iterator[None]:
+        """Note which effects the block undoes in the database of a service."""
+        before = self._all_effects()
+        yield
+        self.undone |= before - self._all_effects()
+        if service == BILLING:
+            self.refunds -= self.direct.difference(self.effects(CHARGE))
+
+    def _all_effects(self) -> set[tuple[str, int]]:
+        return {(handler, number) for handler in (CHARGE, AUDIT, TRACK) for number in self.effects(handler)}
 
     def check_pass(self, before: dict[str, set[int]], pending: Counter[str]) -> None:
         """Check a run of `reconcile --strict` that has passed.

@@ -19,6 +19,7 @@ WEIGHTS = {
     "stray": 2,
     "roll_back": 1,
     "resume": 1,
+    "canary": 2,
 }
 CHANGES = ("deploy", "rename", "remove", "repartition", "migrate")
 SEQUELS = {
@@ -49,5 +50,5 @@ def choose_steps(seed: int) -> list[Step]:
             service = generator.choice([SHOP, BILLING, BILLING])
 
         if action != "roll_back" or any(step.action in CHANGES and step.service == service for step in steps):
-            steps.append(Step(action, BILLING if action == "remove" else service))
+            steps.append(Step(action, BILLING if action in ("remove", "canary") else service))
     return steps

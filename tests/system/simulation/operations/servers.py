@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 import sqlite3
+import time
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
+from math import inf
 from pathlib import Path
 
 from reliamq.logkit import LogBackend
@@ -30,25 +32,33 @@ BUSINESS_TABLES = """
 
 
 class Database:
-    """The database of one service, as an administrator uses it."""
+    """The database of one service, as an administrator uses it.
+
+    Attributes:
+        restored_to: When the backup of the latest restore was taken, on the monotonic clock.
+    """
 
     def __init__(self, file: Path) -> None:
         self.url = f"sqlite:///{file}"
         self._connection = sqlite3.connect(file, isolation_level=None, timeout=0)
         self._connection.executescript(BUSINESS_TABLES)
         self._backup = sqlite3.connect(":memory:")
+        self._backed_up_at = -inf
         self._restores = 0
+        self.restored_to = -inf
 
     def read(self, query: str, *parameters: object) -> list[tuple]:
         return self._connection.execute(query, parameters).fetchall()
 
     def back_up(self) -> None:
         self._connection.backup(self._backup)
+        self._backed_up_at = time.monotonic()
 
     def restore(self) -> None:
         self._connection.executescript("BEGIN IMMEDIATE; COMMIT")  # raises an error where `backup` would hang
         self._backup.backup(self._connection)
         self._restores += 1
+        self.restored_to = self._backed_up_at
 
     def advance_sequences(self) -> None:
         for table in ("orders", "effects", "reliamq_outbox"):

@@ -13,6 +13,7 @@ import anyio
 from reliamq import Reliamq, Settings
 from reliamq.cli.output.errors import describe_error
 from tests.system.simulation.operations.applications import Release, create_app
+from tests.system.simulation.operations.groups import Groups
 from tests.system.simulation.operations.servers import LAPTOP_BROKER, Database
 from tests.system.simulation.operations.trace import Trace
 from tests.system.simulation.processes import Process
@@ -96,6 +97,7 @@ class Service:
         releases: What has been deployed and not rolled back, ending with the current release.
         reverted: The release that has just been rolled back.
         laptops: The stray processes on its database.
+        dropped_brokers: The brokers that a rollback has removed from its settings.
         peer: The other service.
     """
 
@@ -108,6 +110,8 @@ class Service:
         self.reverted: Release | None = None
         self.replicas: list[Replica] = []
         self.laptops: list[Replica] = []
+        self.groups = Groups()
+        self.dropped_brokers: set[str] = set()
         self._size = size
         self._settings = cache(self._create_settings)
         self._trace = trace
@@ -138,10 +142,12 @@ class Service:
         if release != self.release:
             self.releases.append(release)
         self.reverted = None
+        self.dropped_brokers -= release.brokers
         return await self.roll_out(overlap)
 
     async def roll_back(self, overlap: float) -> bool:
         self.reverted = self.releases.pop()
+        self.dropped_brokers = (self.dropped_brokers | self.reverted.brokers) - self.release.brokers
         return await self.roll_out(overlap)
 
     async def roll_out(self, overlap: float = 0) -> bool:
@@ -152,20 +158,28 @@ class Service:
         """
         outdated = list(self.replicas)
         for _ in range(self._size):
-            replica = self._start(self.name, partial(self.create_app, self.release))
-            self.replicas.append(replica)
-            if not await wait_for(lambda new=replica: not new.problems(), READY_SECONDS):
-                self._trace.add(f"  {replica.process.name} is not ready: {'; '.join(replica.problems())}")
-
+            await self.add_replica(self.release)
             if outdated:
                 await anyio.sleep(overlap)
-                self.replicas.remove(outdated[0])
-                await outdated.pop(0).stop()
+                await self.remove_replica(outdated.pop(0))
         return not self.problems()
+
+    async def add_replica(self, release: Release) -> Replica:
+        """Start a process, and give it some time to become ready."""
+        replica = self._start(self.name, release, partial(self.create_app, release))
+        self.replicas.append(replica)
+        if not await wait_for(lambda: not replica.problems(), READY_SECONDS):
+            self._trace.add(f"  {replica.process.name} is not ready: {'; '.join(replica.problems())}")
+        return replica
+
+    async def remove_replica(self, replica: Replica) -> None:
+        self.replicas.remove(replica)
+        await replica.stop()
 
     def start_laptop(self, profile: str) -> None:
         settings = Settings(profile=profile, source=self.name, broker=LAPTOP_BROKER, database=self.database.url)
-        self.laptops.append(self._start(f"{self.name}-laptop", partial(create_app, self.name, self.release, settings)))
+        create = partial(create_app, self.name, self.release, settings)
+        self.laptops.append(self._start(f"{self.name}-laptop", self.release, create))
 
     async def stop(self) -> None:
         await _stop_all(self.replicas)
@@ -173,10 +187,10 @@ class Service:
     async def stop_laptops(self) -> None:
         await _stop_all(self.laptops)
 
-    def _start(self, prefix: str, create: Callable[[], Reliamq]) -> Replica:
+    def _start(self, prefix: str, release: Release, create: Callable[[], Reliamq]) -> Replica:
         name = f"{prefix}-{next(self._numbers)}"
-        self._trace.add(f"  {name} starts with {self.release}")
-        return Replica(name, self.release, create, self._trace)
+        self._trace.add(f"  {name} starts with {release}")
+        return Replica(name, release, create, self._trace)
 
 
 async def _stop_all(replicas: list[Replica]) -> None:

@@ -7,13 +7,14 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import anyio
 import pytest
 
-from tests.system.simulation.operations import recovery
+from tests.system.simulation.operations import causes, recovery
 from tests.system.simulation.operations.actions import Actions
 from tests.system.simulation.operations.applications import CHARGE
 from tests.system.simulation.operations.inline_sqlite import run_sqlite_inline
@@ -25,6 +26,7 @@ from tests.system.simulation.operations.trace import Trace
 from tests.system.simulation.operations.traffic import Traffic
 from tests.system.simulation.operations.troubleshooting import follow_advice
 from tests.system.simulation.processes import run_repeatably
+from tests.system.simulation.stopwatch import Stopwatch
 
 MEMORY_FOLDER = Path("/dev/shm")  # noqa: S108  # only the parent of a private folder
 ROUND_SECONDS = (3, 5, 10, 20, 40, 70)
@@ -42,7 +44,8 @@ class OperatorSimulation:
         steps: Replaces the actions that the seed would choose.
 
     Attributes:
-        violations: Those of the checker, and `stall` if a process is not ready in the end.
+        violations: Those of the checker, `progress` for a wait without a cause, and `stall` if a process is not
+            ready in the end.
         succeeded: How often each action has succeeded.
         payments: The number of orders and refunds that billing has handled.
         is_verified: Whether `reconcile --strict` has passed in both services in the end.
@@ -76,8 +79,9 @@ class OperatorSimulation:
             patch.setattr("reliamq.durability.checkpoints.monitor.BUSY_INTERVAL_SECONDS", CHECKPOINT_SECONDS)
             patch.setattr("reliamq.brokers.factory.open_backend", system.brokers.open_backend)
 
+            stopwatch = Stopwatch(partial(causes.find_waiting, system), causes.LIMIT_SECONDS, self._report)
             try:
-                async with asyncio.timeout(TIMEOUT_SECONDS):
+                async with asyncio.timeout(TIMEOUT_SECONDS), stopwatch.running():
                     await self._operate(system)
                     await self._resolve(system)
             finally:
@@ -88,6 +92,10 @@ class OperatorSimulation:
             system.checker.check_losses()
             system.checker.check_repeats()
             self.payments = len(system.checker.effects(CHARGE))
+
+    def _report(self, violation: str) -> None:
+        self.trace.add(f"VIOLATION of {violation}")
+        self.violations.append(violation)
 
     async def _operate(self, system: System) -> None:
         traffic = Traffic(system, self._seed)

@@ -66,6 +66,8 @@ class Terminal:
             exit_code = await Process("command", lambda _: greenlet_spawn(main)).task
 
         self._trace.add(f"    exit code {exit_code}")
+        if exit_code == 0:
+            service.groups.note_command([word for word in (name, *arguments) if word != APP])
         return Result(exit_code, "\n".join(output))
 
 

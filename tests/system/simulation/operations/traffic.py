@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from functools import partial
 
 import anyio
 from sqlalchemy import text
@@ -48,13 +49,14 @@ class Traffic:
         self._is_flowing = self._random.random() < 0.8
         self._started_at = time.monotonic()
 
-    def send(self, count: int) -> None:
+    def send(self, count: int, model: type[Order | Refund] | None = None) -> None:
         if replicas := [replica for replica in self._system.shop.replicas if replica.app]:
             for replica in self._random.choices(replicas, k=count):
-                replica.requests.put_nowait(self._request)
+                replica.requests.put_nowait(partial(self._request, model))
 
-    async def _request(self, app: Reliamq) -> None:
-        model = Refund if self._random.random() < (0.5 if self._are_refunds_handled() else 0.1) else Order
+    async def _request(self, model: type[Order | Refund] | None, app: Reliamq) -> None:
+        if model is None:
+            model = Refund if self._random.random() < (0.5 if self._are_refunds_handled() else 0.1) else Order
         is_direct = model is Refund and self._random.random() < 0.5
 
         if self._random.random() < 0.3:
