@@ -40,11 +40,11 @@ LEADER = Leader("web-1")
 SCHEDULE_OWNER = ScheduleOwner("mail", function="mail.digest")
 RENAME = RenameProgress("refunds", "old", "new", Step.COVERED, 1.0)
 ENTRIES = {
-    "presence/2f09fade28438a34c9af69cd": (
+    "presence/1e85e8ca1012702f204b87db": (
         '{"service":"mail","database_id":"","role":"only","partner":"","topics":["refunds"],'
         '"groups":[["refunds","mail"]],"handled_types":[],"schedules":[],"key_samples":[],"key_mismatches":[],'
         '"environment":null,"processes":[],"key_fields":[],"unkeyed_topics":[],"is_id_unverified":false,'
-        '"written_at":1.0}'
+        '"takeovers":null,"has_stopped":false,"written_at":1.0}'
     ),
     "route/orders": (
         '{"phase":"open","epoch":1,"successor":"","successor_url":"","partitions":0,"hold_seconds":0.0,'
@@ -74,7 +74,7 @@ DETAILS = '{"digest":"","noticed_losses":{},"unavailable_since":{},"groups":[]}'
 ROWS = {
     "relay/one": (
         '{"keep": 60.0, "brokers": {"": {"embedded:///former.db": "former"}}, "is_networked": false, '
-        '"started_at": 1.0, "has_stopped": true}'
+        '"started_at": 1.0, "has_stopped": true, "unreachable": []}'
     ),
     "deployment/revision": "1",
     "deployment/lineups": '[{"groups":["billing"],"sagas":{},"source":"shop"}]',

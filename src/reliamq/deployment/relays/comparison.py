@@ -55,7 +55,8 @@ class Comparison:
         }
         is_networked = any(member.capabilities.networked for member in self._members)
         keep = self._settings.outbox.keep.total_seconds()
-        return RelayRecord(keep, brokers, is_networked, started_at, unreachable=sorted(map(masked, self._unreachable)))
+        unreachable = tuple(sorted(map(masked, self._unreachable)))
+        return RelayRecord(keep, brokers, is_networked, started_at, unreachable=unreachable)
 
     async def identify_brokers(self, seconds: float = BROKER_TIMEOUT_SECONDS) -> None:
         await asyncio.gather(*(self._identify(member, seconds) for member in self._members))

@@ -36,7 +36,7 @@ class RelayRecord:
     is_networked: bool
     started_at: float
     has_stopped: bool = False
-    unreachable: Sequence[str] = ()
+    unreachable: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
