@@ -31,6 +31,7 @@ __all__ = [
     "PREDECLARED_EXCHANGE",
     "Topology",
     "all_exchanges_exist",
+    "count_consumers",
     "count_deletions",
     "count_partitions",
     "exchange_exists",
@@ -328,6 +329,13 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, *queu
             raise
         return False
     return True
+
+
+async def count_consumers(connection: Connection, settings: RabbitmqSettings, queue: str) -> int:
+    """Return the number of a queue's consumers. The broker also reports 0 if the queue's leader is slow."""
+    async with temporary_channel(connection, settings) as channel:
+        reply = await await_reply(channel.queue_declare(queue, passive=True), settings.request_timeout_seconds)
+    return reply.consumer_count or 0
 
 
 async def require_metadata_store(connection: Connection, settings: RabbitmqSettings) -> None:

@@ -94,6 +94,9 @@ class MemberList:
         get_reports: Provides the content of status reports.
         get_rank: Returns the group's rank among this worker's subscriptions.
         changed: Set whenever this consumer's assignment may have changed.
+
+    Attributes:
+        heard_all: Set once this consumer has heard from another member, and from all members that the other one knows.
     """
 
     def __init__(
@@ -122,6 +125,7 @@ class MemberList:
         self._asks_until = -inf
         self._is_asked = False
         self._is_due = True
+        self.heard_all = asyncio.Event()
         self.token = secrets.token_urlsafe(6)
         self.announced_at = -inf
         self._details = {identity: Details(context.worker.id, get_rank(), self._heartbeats.sender, self.token)}
@@ -172,7 +176,8 @@ class MemberList:
             self._remove(member)
             return
 
-        is_known = self.token in str(payload.get("knows", "")).split()
+        knows = str(payload.get("knows", "")).split()
+        is_known = self.token in knows
         if details is not None and not is_known:
             self._is_asked = True
         if member not in self._last_seen or details != self._details.get(member):
@@ -182,6 +187,9 @@ class MemberList:
         if details is not None:
             self._details[member] = details
         self._last_seen[member] = time.monotonic()
+
+        if not self.heard_all.is_set() and {known.token for known in self._details.values()}.issuperset(knows):
+            self.heard_all.set()
 
     def _remove(self, member: Identity) -> None:
         self._details.pop(member, None)
@@ -307,9 +315,11 @@ class MemberList:
         # Last, because the queue would outlive its channel if it never had a consumer
         await await_reply(self._channel.queue_bind(self._queue, self._exchange), seconds)
 
+    async def announce_leaving(self) -> None:
+        await self._announce(left=True)
+
     async def leave(self) -> None:
         with suppress(*CLIENT_ERRORS):
-            await self._announce(left=True)
             # The broker would delete it only later, and until then the group could not be deleted
             await await_reply(self._channel.queue_delete(self._queue), LEAVE_SECONDS)
 
@@ -322,7 +332,7 @@ async def open_member_list(
     get_rank: Callable[[], int],
     changed: asyncio.Event,
 ) -> AsyncIterator[MemberList]:
-    """Receive a group's heartbeats for the `with` block, and announce at its end that this consumer is leaving.
+    """Receive a group's heartbeats for the `with` block.
 
     The other consumers learn of this one only once `MemberList.run` sends heartbeats.
     """
@@ -332,7 +342,5 @@ async def open_member_list(
         try:
             yield member_list
         finally:
-            if not isinstance(
-                sys.exception(), CLIENT_ERRORS
-            ):  # after a failure it reconnects, and keeps its partitions
+            if not isinstance(sys.exception(), CLIENT_ERRORS):  # after a failure, the request would only time out
                 await member_list.leave()

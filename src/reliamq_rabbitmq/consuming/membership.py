@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from functools import partial
 
@@ -21,6 +22,7 @@ from reliamq_rabbitmq.catalog.names import members_exchange, others_exchange, pa
 from reliamq_rabbitmq.catalog.topology import (
     NO_QUEUE,
     all_exchanges_exist,
+    count_consumers,
     count_partitions,
     exchange_exists,
     is_deleted,
@@ -52,7 +54,9 @@ logger = logging.getLogger("reliamq.rabbitmq")
 POLL_SECONDS = 0.2
 """How often a consumer checks whether it must leave, while it is not asked for messages or the broker is late."""
 DISCOVERY_SECONDS = 0.3
-"""A new worker with several groups waits this long for the others, instead of first claiming every partition."""
+"""A new worker with several groups waits this long for others that start together with it."""
+MAX_DISCOVERY_SECONDS = 5.0
+"""How long a joining consumer waits for slow members, while the group's first partition has an owner."""
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
 FROZEN_HEARTBEATS = 2
@@ -162,8 +166,19 @@ class Membership(PartitionSupervisor[Partition]):
             try:
                 await self._run_until_idle(context, member_list, count)
             finally:
-                await self._release_partitions()
-                self.delay_queues = None
+                await self._leave(member_list, has_failed=isinstance(sys.exception(), CLIENT_ERRORS))
+
+    async def _leave(self, member_list: MemberList, *, has_failed: bool) -> None:
+        """Release all partitions, while their next owners get ready."""
+        for partition in self.partitions.values():
+            partition.retire()
+
+        try:
+            if not has_failed:  # after a failure it reconnects, and keeps its partitions
+                await member_list.announce_leaving()
+        finally:
+            await self._release_partitions()
+            self.delay_queues = None
 
     async def _confirm_declared_partitions(self, connection: Connection) -> int:
         """Return the partition count that this process has declared if one lookup confirms it, or else 0."""
@@ -216,8 +231,7 @@ class Membership(PartitionSupervisor[Partition]):
         heartbeats.add_done_callback(lambda _: self._wakeup.set())
         self._wakeup.set()
         try:
-            if not self._has_worked and self._worker.rank_of(self):
-                await asyncio.sleep(DISCOVERY_SECONDS)
+            await self._discover_members(context, member_list)
 
             while not self.is_idle():
                 if self._wakeup.is_set():
@@ -236,6 +250,30 @@ class Membership(PartitionSupervisor[Partition]):
                 self._needs_isolation = True
             await end_tasks({heartbeats, probing})
 
+    async def _discover_members(self, context: ConsumerContext, member_list: MemberList) -> None:
+        """Wait for the other members, because each needless claim of a partition is several writes on the broker."""
+        if not self._has_worked and self._worker.rank_of(self):
+            await asyncio.sleep(DISCOVERY_SECONDS)
+        if member_list.heard_all.is_set():
+            return
+
+        waits = {
+            asyncio.create_task(member_list.heard_all.wait()),
+            asyncio.create_task(self._wait_until_unowned(context)),
+        }
+        try:
+            await asyncio.wait(waits, timeout=MAX_DISCOVERY_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await end_tasks(waits)
+
+    async def _wait_until_unowned(self, context: ConsumerContext) -> None:
+        """Return once the group's first partition is not known to have an owner."""
+        try:
+            while await count_consumers(context.connection, self._settings, context.ledger(0)):  # noqa: ASYNC110
+                await asyncio.sleep(DISCOVERY_SECONDS)
+        except CLIENT_ERRORS as error:  # the partition's next owner reports a lasting failure
+            logger.debug("%s: cannot look up the owner of its first partition: %r", self.label, error)
+
     async def _disconnect_if_stalled(self, context: ConsumerContext, member_list: MemberList) -> None:
         """Close both connections and raise ConnectionLost if they are open but have been stalled for too long."""
         # A node on the minority side of a network partition keeps sending AMQP heartbeats
@@ -250,8 +288,15 @@ class Membership(PartitionSupervisor[Partition]):
 
     def _rebalance(self, context: ConsumerContext, member_list: MemberList, count: int) -> None:
         """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""
+        assigned = member_list.partitions(count)
+        owned = {number for number, partition in self.partitions.items() if partition.window is not None}
+        for number in owned & assigned:
+            self.partitions[number].cancel_move()
+        for number in owned - assigned:
+            self.partitions[number].move()
+
         create = partial(Partition, context, member=self._identity.id, presence=self)
-        self._assign(member_list.partitions(count), create, partial(self._hold, context, count))
+        self._assign(assigned | owned, create, partial(self._hold, context, count))
 
     async def _wait_for_change(self, member_list: MemberList) -> None:
         """Wait briefly, or until this consumer's assignment may have changed."""

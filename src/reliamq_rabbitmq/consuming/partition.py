@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.parts._revocation import cancel_revocation, is_drained, revoke
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Message
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.consuming.context import ConsumerContext
@@ -36,7 +38,10 @@ __all__ = ["Partition"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 RELEASE_GRACE_SECONDS = 2.0
-"""How long a rebalance waits for deliveries whose handlers have not started."""
+"""How long a release waits for deliveries whose handlers have not started, and for a handover slot."""
+SUCCESSOR_SECONDS = 10.0
+"""How long a partition waits for its next owner's marker, which cannot be published during a resource alarm."""
+DRAIN_CHECK_SECONDS = 0.2
 BLOCKED_CHECK_SECONDS = 2.0
 """How often a consumer that cannot finish reading or writing the ledger checks whether its connection is blocked."""
 FLUSH_SECONDS = 5.0
@@ -71,6 +76,10 @@ class Partition:
         self._writes: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()
         self._wakeup = asyncio.Event()
+        self._journal: Journal | None = None
+        self._moving: asyncio.Task[None] | None = None
+        self._has_slot = False
+        self._after_release = ExitStack()
         self._failed_checks = 0
         self._may_be_deleted = False
         self._delivered_at = 0.0
@@ -92,6 +101,10 @@ class Partition:
         Raises:
             LedgerWriteError: The ledger could not be written. As with `CLIENT_ERRORS`, the partition is lost.
         """
+        with self._after_release:
+            await self._hold()
+
+    async def _hold(self) -> None:
         context = self._context
         queue = context.ledger(self.number)
         async with open_journal(
@@ -145,6 +158,7 @@ class Partition:
             self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset, bodies=bodies
         )
         try:
+            self._journal = journal
             self.window = window  # deliveries may arrive before `_consume` returns
             await self._consume()
             self.has_consumed = True
@@ -159,6 +173,7 @@ class Partition:
 
             await self._release(journal, window)
         finally:
+            self.cancel_move()
             self.window = None
             bodies.close()
             self._presence.changed.set()
@@ -180,7 +195,7 @@ class Partition:
         await await_reply(consuming, context.settings.request_timeout_seconds)
 
     def retire(self) -> None:
-        """Start releasing the partition to its next owner."""
+        """Stop delivering messages, and start releasing the partition."""
         if not self.retiring:
             self.retiring = True
             self.lose()
@@ -272,8 +287,50 @@ class Partition:
 
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
+    def move(self) -> None:
+        """Start handing the partition over to its next owner. Until `retiring` is set, it may deliver messages."""
+        if self._moving is None and self._journal is not None and self.window is not None:
+            self._moving = asyncio.create_task(self._move(self._journal, self.window), name=f"move of {self}")
+
+    def cancel_move(self) -> None:
+        """Undo `move`, unless the partition is already being released."""
+        if self._moving is not None and self.window is not None:
+            self._moving.cancel()
+            self._moving = None
+            cancel_revocation(self.window)
+            self._presence.changed.set()
+
+    async def _move(self, journal: Journal, window: PartitionWindow) -> None:
+        await wait_for_event(journal.contended, SUCCESSOR_SECONDS)
+        await self._acquire_handover_slot()
+
+        revoke(window)
+        while not is_drained(window):
+            self.settled.clear()
+            await wait_for_event(self.settled, DRAIN_CHECK_SECONDS)
+        self.retire()
+
+    async def _acquire_handover_slot(self) -> None:
+        self._after_release.callback(await self._context.worker.handovers.acquire())
+        self._has_slot = True
+        self._wakeup.set()
+
+    async def _defer_while_empty(self, window: PartitionWindow) -> None:
+        """Let a stopping worker first release the partitions in which messages are waiting."""
+        if self._has_slot or any(window.entries()):
+            return
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RELEASE_GRACE_SECONDS), background_tasks(self._acquire_handover_slot()):
+                while not self._has_slot and not any(window.entries()):
+                    self._wakeup.clear()
+                    await self._wakeup.wait()
+
     async def _release(self, journal: Journal, window: PartitionWindow) -> None:
-        await self._wait_for_handlers(journal, window)
+        if self._presence.stopping:
+            await self._defer_while_empty(window)
+        if not is_drained(window):
+            await self._wait_for_handlers(journal, window)
         await self._wait_for_renewed(window)
         window.release_all()  # no handler of these messages has started, and none will
         with suppress(LedgerWriteError):  # the next owner then treats more messages as possible poison messages

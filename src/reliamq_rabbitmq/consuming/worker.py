@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from typing import Protocol
 
 from reliamq_rabbitmq.consuming.connections import ConnectionPool
+from reliamq_rabbitmq.consuming.handovers import HandoverLimit
 from reliamq_rabbitmq.consuming.spill import SpillFile
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
@@ -32,6 +33,7 @@ class Worker:
     def __init__(self, settings: RabbitmqSettings, spill_file: SpillFile) -> None:
         self.id = f"{time.time_ns():016x}{secrets.token_hex(4)}"
         self.connections = ConnectionPool(settings, "consumers")
+        self.handovers = HandoverLimit()
         self.spill_file = spill_file
         self._consumers: set[Consumer] = set()
 

@@ -50,6 +50,7 @@ class Journal:
 
     Attributes:
         lost: Set when this process can no longer read the queue.
+        contended: Set when the marker of another reader arrives, which then waits to become the active consumer.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class Journal:
         self._marker_received = False
         self._unacknowledged = 0
         self.lost = asyncio.Event()
+        self.contended = asyncio.Event()
 
     async def open(self) -> None:
         """Register as a consumer. The broker activates one consumer at a time."""
@@ -179,6 +181,8 @@ class Journal:
             self._obsolete_markers.append(received.tag)
         else:
             self._other_markers[received.tag] = time.monotonic()
+            if not received.redelivered:  # otherwise, it may be left over from an earlier reader
+                self.contended.set()
         self._activity.set()
 
     def _handle_cancel(self) -> None:

@@ -18,8 +18,6 @@ pytestmark = pytest.mark.anyio
 async def test_partitions_keep_serving_while_long_jobs_delay_their_move(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    if broker.url.startswith("amqp"):
-        pytest.skip("a rebalance still waits for the slowest handler")
     workers = Workers(lambda: make_app(broker, tmp_path, partitions=2), topic)
 
     assert await join_during_long_jobs(workers) == UNDISTURBED
