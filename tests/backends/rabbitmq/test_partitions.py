@@ -88,7 +88,7 @@ async def test_recorded_groups_get_partitions_without_the_management_api(
 
 
 async def test_a_declaration_that_has_read_the_old_number_adds_no_old_bindings(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    rabbitmq: RabbitmqCluster, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     declare_partitions = Topology.declare_partitions
 
@@ -98,6 +98,7 @@ async def test_a_declaration_that_has_read_the_old_number_adds_no_old_bindings(
             await stage.make_backend().add_partitions(topic, 4)
         return is_new
 
+    await delete_exchange(rabbitmq, names.others_exchange(stage.topic, "g"))  # an intact topic is not declared again
     monkeypatch.setattr(Topology, "declare_partitions", add_partitions_meanwhile)
     await stage.declare()
 
@@ -161,6 +162,7 @@ async def test_an_open_status_reader_counts_the_new_partitions(stage: Stage) -> 
 
 async def test_a_lost_topic_returns_with_the_added_partitions(rabbitmq: RabbitmqCluster, stage: Stage) -> None:
     await stage.make_backend().add_partitions(stage.topic, 2)
+    await stage.declare()
     await stage.publish(stage.message())
 
     await delete_queue(rabbitmq, names.facts_queue(stage.topic))
