@@ -6,6 +6,7 @@ consumer, returns the highest record, and removes the others.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -23,13 +24,14 @@ from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
-from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
+from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, expired_marker, open_journal
 
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 
 T = TypeVar("T")
 TEXT = media_type("text/plain")
 NO_HEADERS = header_table(())
+RETRY_SECONDS = 0.2
 
 
 class RabbitmqCheckpoints:
@@ -41,6 +43,7 @@ class RabbitmqCheckpoints:
     def __init__(self, settings: RabbitmqSettings, pool: ChannelPool) -> None:
         self._settings = settings
         self._pool = pool
+        self._running_queues: set[str] = set()
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
         """Return the checkpoint of each (topic, group), or 0 if it has none."""
@@ -64,14 +67,16 @@ class RabbitmqCheckpoints:
             raise
 
     async def _read(self, writer: Channel, queue: str) -> int:
-        try:
-            return await self._read_and_compact(writer, queue)
-        except ChannelNotFoundEntity as error:
-            if NO_QUEUE not in str(error):
-                raise
+        if queue in self._running_queues:
+            try:
+                return await self._read_and_compact(writer, queue)
+            except ChannelNotFoundEntity as error:
+                if NO_QUEUE not in str(error):
+                    raise
 
-        # The queue may exist without this node knowing it yet, so only reading it proves that there is no checkpoint
-        await self._declare(writer, queue)
+        # The broker closes the connection of a consumer whose queue another process is still creating. A confirmed
+        # record shows that the queue is running, and declares it if this node does not know it.
+        await self._store(writer, expired_marker(queue))
         return await self._read_and_compact(writer, queue)
 
     async def _read_and_compact(self, writer: Channel, queue: str) -> int:
@@ -86,14 +91,25 @@ class RabbitmqCheckpoints:
         return _value_of(ordered[-1]) if ordered else 0
 
     async def _write(self, writer: Channel, queue: str, *, value: int) -> None:
-        record = Outgoing(DEFAULT_EXCHANGE, queue, TEXT, NO_HEADERS, b"%d" % value)
+        await self._store(writer, Outgoing(DEFAULT_EXCHANGE, queue, TEXT, NO_HEADERS, b"%d" % value))
+
+    async def _store(self, writer: Channel, record: Outgoing) -> None:
+        """Publish a record. Declare its queue if that is missing, and wait for one that is starting."""
+        queue = record.routing_key
+        self._running_queues.discard(queue)
         (result,) = await writer.publish([record], deadline=self._deadline())
         if result is PublishResult.RETURNED:
             await self._declare(writer, queue)
             (result,) = await writer.publish([record], deadline=self._deadline())
 
+        deadline = self._deadline()
+        while result is PublishResult.REFUSED and time.monotonic() < deadline:
+            await asyncio.sleep(RETRY_SECONDS)
+            (result,) = await writer.publish([record], deadline=deadline)
+
         if result is not PublishResult.CONFIRMED:
             raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or result.value}")
+        self._running_queues.add(queue)
 
     async def _declare(self, writer: Channel, queue: str) -> None:
         async with open_topology(writer.owner, self._settings) as topology:

@@ -6,7 +6,6 @@ import itertools
 import json
 import os
 import random
-import re
 import subprocess
 import time
 from collections import Counter
@@ -32,8 +31,6 @@ STEP_SECONDS = 420.0
 TICK_SECONDS = 0.1
 WATCHED_LOGGERS = ("reliamq.deployment", "reliamq.checkpoints")
 """Their warnings count as false alarms. A busy machine and the single nodes cause those of other loggers."""
-QUEUE_NOT_STARTED = re.compile(r"failed consuming from quorum queue 'reliamq\.checkpoints/.*: noproc")
-"""RabbitMQ closes a connection that reads a queue while another process creates it. The read is then repeated."""
 
 
 class Deployment:
@@ -288,6 +285,4 @@ class Deployment:
 def _is_complaint(record: Mapping[str, Any]) -> bool:
     if record["level"] == "warning":
         return record["logger"] in WATCHED_LOGGERS
-    if record.get("logger") == "aiormq.connection" and QUEUE_NOT_STARTED.search(record["message"]):
-        return False
     return record["level"] in ("error", "critical") and ON_PURPOSE not in json.dumps(record)
