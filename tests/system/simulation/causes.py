@@ -73,7 +73,7 @@ class Causes:
         now = time.monotonic()
         healthy = {worker.name for worker in self._workers if self._is_healthy(worker)}
         self._healthy_at |= dict.fromkeys(healthy, now)
-        self._suspects |= {each for each, worker in self._last_callers.items() if worker.name not in healthy}
+        self._suspects |= {each for each, worker in self._last_callers.items() if not self._is_healthy(worker)}
         calls = [(worker.name, each) for worker, each in self._calls if worker.name in healthy]
 
         if self._broker in self._unreachable or not healthy:

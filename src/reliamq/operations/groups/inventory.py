@@ -111,7 +111,7 @@ class Inventory:
         is_uncertain = is_paused or (backend.capabilities.networked and "members" in status.estimates)
         registrations = await read_registrations(backend) if is_uncertain and not is_suspended else ()
         if services := services_running(registrations, (status.topic, status.group)):
-            return f"{subject} has workers in {', '.join(services)} (a stopped one counts for {LIVE_SECONDS:g} s)"
+            return f"{subject} has workers in {', '.join(services)} (a killed one counts for {LIVE_SECONDS:g} s)"
         return None
 
 
