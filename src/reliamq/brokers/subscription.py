@@ -10,6 +10,7 @@ from functools import partial
 from reliamq.brokers.connection import BackgroundConnection, closing_all
 from reliamq.brokers.routes import Broker
 from reliamq.parts.pause import wait_for_event
+from reliamq.runtime.draining import start_draining
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.spi import Delivery, Settlement, Subscription, TellsJoined
 
@@ -49,6 +50,9 @@ class DeferredSubscription:
     @property
     def _allows_long_waits(self) -> bool:
         return allows_long_waits(self._connection.client)
+
+    def _start_draining(self) -> None:
+        start_draining(self._connection.client)
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
         if self._connection.client is None and not await wait_for_event(self._connection.opened, wait.total_seconds()):

@@ -35,6 +35,7 @@ from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
 from reliamq.parts.pause import until_reached
+from reliamq.runtime.draining import start_draining
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import Account, delivery_account
@@ -145,7 +146,7 @@ class Consumer:
 
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, limit)
-                await self._consume(receiver, dispatcher, in_flight, stop)
+                await self._consume(subscription, receiver, dispatcher, in_flight, stop)
 
                 settle_seconds = max(MIN_SETTLE_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(settle_seconds) as timeout:
@@ -228,7 +229,12 @@ class Consumer:
             in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
     async def _consume(
-        self, receiver: Receiver, dispatcher: Dispatcher, in_flight: InFlightSet, stop: anyio.Event
+        self,
+        subscription: Subscription,
+        receiver: Receiver,
+        dispatcher: Dispatcher,
+        in_flight: InFlightSet,
+        stop: anyio.Event,
     ) -> None:
         async with anyio.create_task_group() as handler_tasks:
             for _ in range(self._concurrency):
@@ -241,6 +247,7 @@ class Consumer:
                 receiving.cancel_scope.cancel()
 
             dispatcher.close()
+            start_draining(subscription)
             in_flight.recheck_waits()
             handler_tasks.cancel_scope.deadline = anyio.current_time() + self._settings.stop_deadline.total_seconds()
 

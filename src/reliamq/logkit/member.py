@@ -167,8 +167,10 @@ class Member(Presence):
 
         live = live_members(notes[0], began + self._clock_offset)
         live[self._name] = {"shares": list(partitions), "worker": self._balance.worker}
+        if self._is_draining:
+            live[self._name]["draining"] = True
         members = self._balanced(live, began)
-        quota = count // len(members) + (list(members).index(self._name) < count % len(members))
+        quota = self._quota(members)
         unassigned = set(range(count)).difference(*(member["shares"] for member in members.values()))
         assigned = sorted([*partitions, *sorted(unassigned)[: max(0, quota - len(partitions))]])
 
@@ -189,6 +191,14 @@ class Member(Presence):
         await self._revoke(len(partitions) - quota)
         self.ownership.maintain()
         return len(assigned) == len(partitions) == quota
+
+    def _quota(self, members: Members) -> int:
+        staying = [name for name, entry in members.items() if not entry.get("draining")]
+        if self._name not in staying:
+            return 0
+
+        each, spares = divmod(self._partition_count, len(staying))
+        return each + (staying.index(self._name) < spares)
 
     def _balanced(self, members: Members, now: float) -> Members:
         """Return the consumers, or a copy in another order if this worker takes over a partition; see `.balance`."""

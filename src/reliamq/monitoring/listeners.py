@@ -14,6 +14,7 @@ from functools import partial
 from typing import TypeVar
 
 from reliamq.consuming.observer import FinishedAttempt
+from reliamq.runtime.draining import start_draining
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.spi import (
     Confirmation,
@@ -175,6 +176,9 @@ class _ObservedSubscription:
     @property
     def _allows_long_waits(self) -> bool:
         return allows_long_waits(self._subscription)
+
+    def _start_draining(self) -> None:
+        start_draining(self._subscription)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         late = await self._subscription.settle(settlements)

@@ -59,6 +59,7 @@ class Presence(ABC):
         self.joined = False
         self.had_share = False
         self._has_worked = False
+        self._is_draining = False
         self._wanted = asyncio.Event()
         self._busy = 0
         self._last_request_at = time.monotonic()
@@ -110,6 +111,10 @@ class Presence(ABC):
         """After leases have expired, let the consumer leave its group as soon as it is idle, with no grace period."""
         self._last_request_at = time.monotonic() - IDLE_SECONDS
         self.changed.set()
+
+    def _start_draining(self) -> None:
+        """Record that the worker requests no more messages, so that only partitions with running handlers must stay."""
+        self._is_draining = True
 
     def is_idle(self) -> bool:
         """Return whether the consumer may leave: its worker has stopped, or has no deliveries and no recent request."""

@@ -134,6 +134,10 @@ class ShareSubscription(ABC, Generic[S, Content]):
         """Whether this consumer is in its group; see `reliamq.spi.TellsJoined`."""
         return self._presence.joined
 
+    def _start_draining(self) -> None:
+        """See `reliamq.runtime.draining`."""
+        self._presence._start_draining()
+
     # --- receiving -------------------------------------------------------------------------------------------------
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:

@@ -49,6 +49,10 @@ def sticky_assignor(
         on_terms: Gets the terms of each assignment, or None if the leader is a released version.
     """
 
+    def _quotas(members: Members, owned: Mapping[str, Collection[int]], partitions: int) -> dict[str, int]:
+        planned = workload and workload.quotas(group_id(topic, group), partitions, members)
+        return planned or _even_quotas(partitions, {member: owned[member] for member in members})
+
     class Assignor(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
         member_assignment = ()  # with None, the first join would have no data to append to
 
@@ -77,8 +81,9 @@ def sticky_assignor(
                 owned[member] = [number for number, holder in holders.items() if holder == member]
                 owned[member] += sorted(set(previous) - holders.keys())
 
-            quotas = workload and workload.quotas(group_id(topic, group), len(partitions), members)
-            targets = _fill(quotas or _even_quotas(len(partitions), owned), owned, partitions)
+            staying = {member: data for member, data in members.items() if not claims.get(member, Claim()).is_draining}
+            quotas = _quotas(staying or members, owned, len(partitions))
+            targets = _fill(dict.fromkeys(members, 0) | quotas, owned, partitions)
             assignments = respect_claims(targets, holders, is_cooperative=len(claims) == len(members))
             return {
                 member: ConsumerProtocolMemberAssignment(

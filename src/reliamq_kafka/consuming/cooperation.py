@@ -23,10 +23,12 @@ class Claim(BaseModel, frozen=True):
         generation: The generation of its last assignment. It also makes each request differ from the previous one,
             without which Kafka would start no rebalance.
         partitions: The partitions that it still serves. Those that should move last come first.
+        is_draining: Whether its worker is stopping, so that all its partitions should move.
     """
 
     generation: int = -1
     partitions: tuple[int, ...] = ()
+    is_draining: bool = False
 
 
 class Terms(BaseModel, frozen=True):

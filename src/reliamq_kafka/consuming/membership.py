@@ -18,7 +18,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-import aiokafka
 from aiokafka import TopicPartition
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
@@ -43,7 +42,8 @@ from reliamq_kafka.catalog.deletions import read_deletions
 from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
-from reliamq_kafka.consuming.cooperation import Claim, Terms
+from reliamq_kafka.consuming.cooperation import Claim
+from reliamq_kafka.consuming.listener import Listener
 from reliamq_kafka.consuming.quiet import QuietFetches
 from reliamq_kafka.consuming.read_ahead import ReadAhead
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
@@ -110,70 +110,6 @@ class _Opened:
     commit: tuple[int, str] | None
 
 
-class _Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the client has no types
-    """Forwards the rebalance callbacks of one consumer and its assignor to its membership.
-
-    Attributes:
-        terms: Those of the latest assignment, or None if its leader is a released version.
-        member_id: The id under which the consumer has served its partitions without interruption, if it has.
-        joining_since: When the running cooperative rebalance began, in monotonic seconds.
-        has_joined: Set when that rebalance ends.
-        leaving: Whether the consumer is leaving its group, so that its last commit must not be blocked.
-        has_left: Whether further callbacks are ignored.
-    """
-
-    consumer: Consumer
-
-    def __init__(self, membership: Membership) -> None:
-        self._membership = membership
-        self._had_moves = False
-        self.terms: Terms | None = None
-        self.member_id: str | None = None
-        self.joining_since: float | None = None
-        self.has_joined = asyncio.Event()
-        self.leaving = False
-        self.has_left = False
-
-    @property
-    def is_continuous(self) -> bool:
-        """Whether no other consumer can have been given this consumer's partitions."""
-        return bool(self.member_id) and self.member_id == member_id_of(self.consumer)
-
-    @property
-    def revoked(self) -> frozenset[int]:
-        """The assigned partitions that are to move."""
-        return frozenset() if self.terms is None else self.terms.revoked
-
-    def claim(self) -> Claim:
-        return Claim() if self.has_left else self._membership.claim(self)
-
-    def on_terms(self, terms: Terms | None) -> None:
-        self._had_moves = self.terms is not None and self.terms.has_moves
-        self.terms = terms
-
-    async def on_partitions_revoked(self, revoked: Collection[TopicPartition]) -> None:
-        if self.has_left:
-            return
-
-        if self.is_continuous and self.terms is not None and self.terms.is_cooperative and not self.leaving:
-            self.joining_since = time.monotonic()
-            self.has_joined.clear()
-            await self._membership.release_drained(self)
-        else:
-            await self._membership.release_all(self)
-
-    async def on_partitions_assigned(self, assigned: Collection[TopicPartition]) -> None:
-        self.joining_since = None
-        self.has_joined.set()
-        self.consumer.pause(*assigned)  # until the fetch task has opened the new ones
-        if self.has_left:
-            return
-
-        self._membership.on_assigned(self, {part.partition for part in assigned})
-        if self.terms is not None and self.terms.is_cooperative and self.terms.has_moves and not self._had_moves:
-            request_rejoin(self.consumer)  # the second rebalance would otherwise wait for this consumer's heartbeat
-
-
 class Membership(Presence):
     """Keeps a consumer in its group while its worker asks for messages, and fetches them.
 
@@ -209,7 +145,7 @@ class Membership(Presence):
         self.predecessor: DeletedGroup | None = None
         self.read_ahead: ReadAhead | None = None
         self._should_poll = asyncio.Event()
-        self._listener = _Listener(self)
+        self._listener = Listener(self)
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
         self._restore_at = 0.0
@@ -247,7 +183,7 @@ class Membership(Presence):
         """Join the group, fetch records until `is_idle` says that the worker needs none, and leave the group."""
         await self._check_for_deletion()
 
-        listener = _Listener(self)
+        listener = Listener(self)
         consumer = self._new_consumer(listener)
         listener.consumer = consumer
         self._listener = listener
@@ -281,7 +217,7 @@ class Membership(Presence):
             )
         self.predecessor = deleted
 
-    def _new_consumer(self, listener: _Listener) -> Consumer:
+    def _new_consumer(self, listener: Listener) -> Consumer:
         assignor = sticky_assignor(self._workload, self._topic, self._name, listener.claim, listener.on_terms)
         name = self._settings.member_name
         consumer = create_group_consumer(self._admin, self._settings, self._group, assignor, group_instance_id=name)
@@ -314,7 +250,7 @@ class Membership(Presence):
             is_steady = all(should_fetch.values()) and self._unopened is None and not self._listener.revoked
             if await self._poll(consumer, read_ahead):
                 read_ahead.update(is_starved=False)
-            elif wait == WAIT_SECONDS and is_steady and self._busy:
+            elif wait == WAIT_SECONDS and is_steady and self._busy and not self._is_draining:
                 # The worker has a request open, so the consumer cannot become idle sooner, except through `abandon`.
                 await wait_for_event(self._should_poll, IDLE_SECONDS)
             else:
@@ -392,7 +328,7 @@ class Membership(Presence):
         self.windows[number] = window
         return window
 
-    async def _leave(self, consumer: Consumer, listener: _Listener) -> None:
+    async def _leave(self, consumer: Consumer, listener: Listener) -> None:
         self.rebalancing = True
         listener.leaving = True
         if listener.joining_since is not None and self.windows:  # no commit is possible before the rebalance ends
@@ -411,23 +347,37 @@ class Membership(Presence):
 
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    def _check_rebalance(self, listener: _Listener) -> None:
+    def _check_rebalance(self, listener: Listener) -> None:
         """Start a rebalance if a revoked partition has drained. Raise `BrokerUnavailable` if one does not end."""
         if listener.joining_since is not None:
             check_rebalance_time(self._settings, self._group, listener.joining_since)
         elif not self.rebalancing and any(map(self._is_drained, listener.revoked)):
             request_rejoin(listener.consumer)
+        elif self._must_announce_stop(listener):
+            for window in self.windows.values():
+                revoke(window)
+            listener.is_draining = True
+            request_rejoin(listener.consumer)
+
+    def _must_announce_stop(self, listener: Listener) -> bool:
+        """Return whether a long job keeps this stopping consumer in its group, with partitions that could move."""
+        is_static = self._settings.member_name is not None  # its successor would get the reduced assignment
+        if not self._is_draining or listener.is_draining or not listener.is_cooperative or is_static:
+            return False
+        return any(map(has_long_job, self.windows.values()))
+
+    def _start_draining(self) -> None:
+        super()._start_draining()
+        self._should_poll.set()
 
     def _is_drained(self, number: int) -> bool:
         return number not in self.windows or is_drained(self.windows[number])
 
-    async def release_drained(self, listener: _Listener) -> None:
+    async def release_drained(self, listener: Listener) -> None:
         """Prepare a cooperative rebalance: commit and drop the revoked partitions, unless a handler still runs (C3)."""
         deadline = time.monotonic() + LONG_JOB_SECONDS
-        while any(is_paused(window) and not is_drained(window) for window in self.windows.values()):
+        while time.monotonic() < deadline and any(map(_is_about_to_drain, self.windows.values())):
             self.settled.clear()
-            if time.monotonic() >= deadline:
-                break
             await wait_for_event(self.settled, deadline - time.monotonic())
 
         if drained := [window for window in self.windows.values() if is_drained(window)]:
@@ -441,17 +391,18 @@ class Membership(Presence):
             pause_and_resume(listener.consumer, self._topic, dict.fromkeys(numbers, False))
         await self.commits.suspend()
 
-    def claim(self, listener: _Listener) -> Claim:
+    def claim(self, listener: Listener) -> Claim:
         """Return the partitions that this consumer goes on serving while it joins."""
+        generation = generation_of(listener.consumer)
         if not listener.is_continuous:
             self._interrupt(listener)
-            return Claim(generation=generation_of(listener.consumer))
+            return Claim(generation=generation)
 
         windows = sorted(self.windows.values(), key=lambda window: (is_revoked(window), not has_long_job(window)))
         numbers = *(window.number for window in windows), *(self._unopened or ())
-        return Claim(generation=generation_of(listener.consumer), partitions=numbers)
+        return Claim(generation=generation, partitions=numbers, is_draining=listener.is_draining)
 
-    def _interrupt(self, listener: _Listener) -> None:
+    def _interrupt(self, listener: Listener) -> None:
         """Stop serving all partitions. Their windows are kept until the new assignment shows which of them stay."""
         listener.member_id = None
         suspend_polls(listener.consumer)
@@ -459,7 +410,7 @@ class Membership(Presence):
         self._unopened = None
         self.changed.set()
 
-    async def release_all(self, listener: _Listener) -> None:
+    async def release_all(self, listener: Listener) -> None:
         """Prepare an eager rebalance: wait for running handlers, with a timeout, and commit (C3)."""
         self._interrupt(listener)
         await self._wait_for_handlers()
@@ -503,7 +454,7 @@ class Membership(Presence):
             text = "group %s: the final offset commit failed; some messages may be redelivered: %s"
             logger.warning(text, self._group, cause)
 
-    def on_assigned(self, listener: _Listener, assigned: set[int]) -> None:
+    def on_assigned(self, listener: Listener, assigned: set[int]) -> None:
         """Record the new assignment."""
         self.assignments += 1
         if listener.terms is None or (self.windows and not listener.is_continuous):
@@ -518,7 +469,7 @@ class Membership(Presence):
         self._should_poll.set()
         self._record_heartbeat(time.monotonic())
 
-    def _keep_serving(self, listener: _Listener, assigned: set[int]) -> None:
+    def _keep_serving(self, listener: Listener, assigned: set[int]) -> None:
         self._drop(self.windows.keys() - assigned)
         self._detector.forget_others(assigned)
         for number in assigned:  # without a position, aiokafka would read each committed offset, one after another
@@ -705,3 +656,7 @@ class Membership(Presence):
             self.windows.pop(number, None)
         self.commits.forget(partitions)
         self.changed.set()
+
+
+def _is_about_to_drain(window: PartitionWindow) -> bool:
+    return is_paused(window) and not is_drained(window)

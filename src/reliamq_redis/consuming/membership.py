@@ -152,6 +152,10 @@ class Membership(PartitionSupervisor[StreamPartition]):
         """
         last_heartbeat = time.monotonic()
         while not self.is_idle():
+            if self._is_draining:
+                await self._drain(client.servers)
+                return
+
             began = time.monotonic()
             try:
                 members = await self._heartbeat(client.servers)
@@ -172,6 +176,15 @@ class Membership(PartitionSupervisor[StreamPartition]):
                 await self._trim(self._trimmer)
 
             await self._sleep(seconds_until_turn(self.label, self._interval))
+
+    async def _drain(self, servers: Servers) -> None:
+        """Leave the group, and keep the lease of each partition until its handlers have finished."""
+        for partition in self.partitions.values():
+            partition.retire()
+        await self._remove_member(servers)
+
+        while not self.is_idle():
+            await self._sleep(self._interval)
 
     def _rebalance(self, client: ConsumerClient, members: frozenset[bytes], partition_count: int) -> None:
         if self._assigned_for != (self._member, members, partition_count):
@@ -264,7 +277,9 @@ class Membership(PartitionSupervisor[StreamPartition]):
     async def _leave(self, servers: Servers) -> None:
         """Release all partitions and leave the group. The leases that were not released expire."""
         await self._release_partitions()
+        await self._remove_member(servers)
 
+    async def _remove_member(self, servers: Servers) -> None:
         with suppress(*CLIENT_ERRORS, BrokerUnavailable):
             key = self._keys.members(self._group)
             await servers.call(key, "ZREM", key, self._member)

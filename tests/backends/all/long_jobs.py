@@ -28,6 +28,7 @@ class Workers:
         self.second = new_app()
         self.finish = anyio.Event()
         self.long_starts = 0
+        self.long_cancellations = 0
         self.done: list[Order] = []
         self.done_by = Counter[Reliamq]()
         self._numbers = count()
@@ -41,7 +42,10 @@ class Workers:
         async def handle(job: Order) -> None:
             if job.number < 0:
                 self.long_starts += 1
-                await self.finish.wait()
+                try:
+                    await self.finish.wait()
+                finally:
+                    self.long_cancellations += not self.finish.is_set()
             self.done.append(job)
             self.done_by[app] += 1
 
@@ -52,11 +56,15 @@ class Workers:
             await self._jobs.publish(Order(number=next(self._numbers), account=f"long {index}"))
         await eventually(lambda: self.long_starts == number)
 
-    async def run_short_jobs(self) -> None:
-        """Publish short jobs to all partitions, and wait until they are done."""
+    async def publish_short_jobs(self) -> list[Order]:
+        """Publish short jobs to all partitions."""
         jobs = [Order(number=next(self._numbers), account=f"short {index}") for index in range(8)]
         for job in jobs:
             await self._jobs.publish(job)
+        return jobs
+
+    async def run_short_jobs(self) -> None:
+        jobs = await self.publish_short_jobs()
         await eventually(lambda: all(job in self.done for job in jobs))
 
     async def count_rounds(self, seconds: float) -> int:
@@ -73,6 +81,24 @@ class Workers:
         for account in {job.account for job in self.done}:
             numbers = [job.number for job in self.done if job.account == account]
             assert numbers == sorted(set(numbers))
+
+
+async def stop_during_long_job(workers: Workers) -> bool:
+    """Return whether the second worker handled a job while the first was stopping, and still ran its only long job."""
+    stop = anyio.Event()
+    async with workers.first, workers.second, anyio.create_task_group() as tasks:
+        tasks.start_soon(workers.first.run_worker, stop)
+        await workers.start_long_jobs(1)
+        stop.set()
+
+        async with running_worker(workers.second):
+            await workers.publish_short_jobs()
+            await eventually(lambda: workers.done_by[workers.second])
+            was_running = workers.long_starts == 1 and not workers.long_cancellations
+
+            workers.finish.set()
+            await workers.run_short_jobs()
+    return was_running
 
 
 async def join_during_long_jobs(workers: Workers, seconds: float = TIMEOUT_SECONDS) -> dict[str, int]:

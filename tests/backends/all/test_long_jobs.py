@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from reliamq import Reliamq, Settings
-from tests.backends.all.long_jobs import ROUND_SECONDS, ROUNDS, UNDISTURBED, Workers, join_during_long_jobs
+from reliamq.settings import WorkerSettings
+from tests.backends.all.long_jobs import (
+    ROUND_SECONDS,
+    ROUNDS,
+    UNDISTURBED,
+    Workers,
+    join_during_long_jobs,
+    stop_during_long_job,
+)
 from tests.support.broker_app import Broker, make_app
 from tests.support.memory_log import MemoryBroker
 
@@ -38,4 +47,27 @@ async def test_short_jobs_wait_at_most_until_a_job_counts_as_long() -> None:
     workers = Workers(lambda: Reliamq(Settings(), backend=broker.backend(partitions=2)), "jobs")
 
     assert await join_during_long_jobs(workers, seconds=ROUNDS * ROUND_SECONDS + 1.5) == UNDISTURBED
+    workers.check_order()
+
+
+@pytest.mark.full
+async def test_a_stopping_worker_keeps_only_the_partition_of_its_long_job(
+    broker: Broker, topic: str, tmp_path: Path
+) -> None:
+    if broker.url.startswith("amqp"):
+        pytest.skip("a stopping worker keeps all partitions of a subscription until its handlers have finished")
+    settings = make_app(broker, tmp_path, partitions=2).settings
+    long_grace_period = settings.model_copy(update={"worker": WorkerSettings(stop_deadline=timedelta(hours=1))})
+    workers = Workers(lambda: Reliamq(long_grace_period), topic)
+
+    assert await stop_during_long_job(workers)
+    workers.check_order()
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_other_partitions_do_not_wait_for_the_grace_period_of_a_stopping_worker() -> None:
+    broker = MemoryBroker()
+    workers = Workers(lambda: Reliamq(Settings(), backend=broker.backend(partitions=2)), "jobs")
+
+    assert await stop_during_long_job(workers)
     workers.check_order()
