@@ -331,7 +331,7 @@ class Membership(Presence):
     async def _leave(self, consumer: Consumer, listener: Listener) -> None:
         self.rebalancing = True
         listener.leaving = True
-        if listener.joining_since is not None and self.windows:  # no commit is possible before the rebalance ends
+        if listener.joining_since is not None:  # no commit is possible before the rebalance ends
             await wait_for_event(listener.has_joined, self._settings.request_timeout_seconds)
 
         if listener.joining_since is None:
