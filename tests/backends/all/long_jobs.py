@@ -56,9 +56,9 @@ class Workers:
             await self._jobs.publish(Order(number=next(self._numbers), account=f"long {index}"))
         await eventually(lambda: self.long_starts == number)
 
-    async def publish_short_jobs(self) -> list[Order]:
+    async def publish_short_jobs(self, keys: int = 8) -> list[Order]:
         """Publish short jobs to all partitions."""
-        jobs = [Order(number=next(self._numbers), account=f"short {index}") for index in range(8)]
+        jobs = [Order(number=next(self._numbers), account=f"short {index}") for index in range(keys)]
         for job in jobs:
             await self._jobs.publish(job)
         return jobs
@@ -84,7 +84,7 @@ class Workers:
 
 
 async def stop_during_long_job(workers: Workers) -> bool:
-    """Return whether the second worker handled a job while the first was stopping, and still ran its only long job."""
+    """Return whether most jobs in 8 partitions were done while the stopping worker still ran its only long job."""
     stop = anyio.Event()
     async with workers.first, workers.second, anyio.create_task_group() as tasks:
         tasks.start_soon(workers.first.run_worker, stop)
@@ -92,12 +92,12 @@ async def stop_during_long_job(workers: Workers) -> bool:
         stop.set()
 
         async with running_worker(workers.second):
-            await workers.publish_short_jobs()
-            await eventually(lambda: workers.done_by[workers.second])
+            jobs = await workers.publish_short_jobs(64)
+            await eventually(lambda: workers.done_by[workers.second] >= 46)  # an even division would give it 32
             was_running = workers.long_starts == 1 and not workers.long_cancellations
 
             workers.finish.set()
-            await workers.run_short_jobs()
+            await eventually(lambda: all(job in workers.done for job in jobs))
     return was_running
 
 

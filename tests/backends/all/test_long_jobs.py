@@ -56,7 +56,7 @@ async def test_a_stopping_worker_keeps_only_the_partition_of_its_long_job(
 ) -> None:
     if broker.url.startswith("amqp"):
         pytest.skip("a stopping worker keeps all partitions of a subscription until its handlers have finished")
-    settings = make_app(broker, tmp_path, partitions=2).settings
+    settings = make_app(broker, tmp_path, partitions=8).settings
     long_grace_period = settings.model_copy(update={"worker": WorkerSettings(stop_deadline=timedelta(hours=1))})
     workers = Workers(lambda: Reliamq(long_grace_period), topic)
 
@@ -67,7 +67,7 @@ async def test_a_stopping_worker_keeps_only_the_partition_of_its_long_job(
 @pytest.mark.usefixtures("virtual_time")
 async def test_other_partitions_do_not_wait_for_the_grace_period_of_a_stopping_worker() -> None:
     broker = MemoryBroker()
-    workers = Workers(lambda: Reliamq(Settings(), backend=broker.backend(partitions=2)), "jobs")
+    workers = Workers(lambda: Reliamq(Settings(), backend=broker.backend(partitions=8)), "jobs")
 
     assert await stop_during_long_job(workers)
     workers.check_order()
