@@ -10,6 +10,7 @@ from functools import partial
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.parts._revocation import has_long_job
 from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
@@ -112,6 +113,10 @@ class Membership(PartitionSupervisor[Partition]):
         super().abandon()
         self._wakeup.set()
 
+    def _start_draining(self) -> None:
+        super()._start_draining()
+        self._wakeup.set()
+
     def _describe(self, error: BaseException) -> str:
         return describe_error(error)
 
@@ -165,8 +170,25 @@ class Membership(PartitionSupervisor[Partition]):
             self.joined = True
             try:
                 await self._run_until_idle(context, member_list, count)
+                if not self.is_idle():
+                    await self._drain(member_list)
             finally:
                 await self._leave(member_list, has_failed=isinstance(sys.exception(), CLIENT_ERRORS))
+
+    def _must_leave_early(self) -> bool:
+        """Return whether a long job keeps this stopping consumer in its group, with partitions that could move."""
+        windows = (partition.window for partition in self.partitions.values())
+        return self._is_draining and any(window is not None and has_long_job(window) for window in windows)
+
+    async def _drain(self, member_list: MemberList) -> None:
+        """Leave the group, and keep each partition until its handlers have finished."""
+        for partition in self.partitions.values():
+            partition.retire()
+        await member_list.announce_leaving()
+
+        while not self.is_idle():
+            self._wakeup.clear()
+            await wait_for_event(self._wakeup, POLL_SECONDS)
 
     async def _leave(self, member_list: MemberList, *, has_failed: bool) -> None:
         """Release all partitions, while their next owners get ready."""
@@ -233,7 +255,7 @@ class Membership(PartitionSupervisor[Partition]):
         try:
             await self._discover_members(context, member_list)
 
-            while not self.is_idle():
+            while not self.is_idle() and not self._must_leave_early():
                 if self._wakeup.is_set():
                     self._wakeup.clear()
                     self._rebalance(context, member_list, count)

@@ -54,8 +54,6 @@ async def test_short_jobs_wait_at_most_until_a_job_counts_as_long() -> None:
 async def test_a_stopping_worker_keeps_only_the_partition_of_its_long_job(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    if broker.url.startswith("amqp"):
-        pytest.skip("a stopping worker keeps all partitions of a subscription until its handlers have finished")
     settings = make_app(broker, tmp_path, partitions=8).settings
     long_grace_period = settings.model_copy(update={"worker": WorkerSettings(stop_deadline=timedelta(hours=1))})
     workers = Workers(lambda: Reliamq(long_grace_period), topic)
