@@ -29,5 +29,9 @@ class Peers:
         """
         return False
 
+    def may_be_restarting(self, published_type: str, current_type: str) -> bool:
+        """Return whether the last worker that handled such a message has only just stopped. Call `handle` first."""
+        return False
+
     def report_other_key(self, message: Message) -> None:
         """Tell all processes that a message has another key than this worker's topic would give it, or none."""

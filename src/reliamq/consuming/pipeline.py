@@ -232,7 +232,7 @@ class Pipeline:
             if (invoker := self._invokers.get(current.type)) is None:
                 if await self.peers.handle(seen.message.type, current.type):
                     return self._leave_to_peers(delivery, current.type)
-                return self._on_no_handler(delivery, current.type, limit)
+                return self._on_no_handler(delivery, seen.message.type, current.type, limit)
             model = Decoded(self._decoders[current.type], current)
             if seen.failures + seen.crashes >= invoker.retries:
                 seen = _as_last_attempt(seen)
@@ -448,13 +448,20 @@ class Pipeline:
         reason = f"only other workers of the group handle type '{message_type}'"
         return self._overflow.place(Retry(delivery, delay, keep_order=is_blocking, counts=False, reason=reason))
 
-    def _on_no_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Disposition:
+    def _on_no_handler(
+        self, delivery: Delivery, published_type: str, message_type: str, limit: TimeLimit
+    ) -> Disposition:
         """Skip a message that the group does not handle, or postpone one of an unknown type (C14).
 
         Raises:
+            Postponed: The only worker with a handler may be restarting. No other message waits for it (C17).
             Undecodable: The type has been unknown for too long, or the message is a replay, which skipping would lose.
         """
         if self._topic.knows(message_type) or self._topic.unknown == "pass":
+            if self.peers.may_be_restarting(published_type, message_type):
+                reason = f"the last worker that handled type '{message_type}' has just stopped"
+                raise Postponed(NON_BLOCKING_SECONDS, reason, keep_order=False)
+
             if is_dead_letter_replay(delivery.message):
                 error = Undecodable(
                     self._group, delivery.message.id, describe_missing_handler(self._group, message_type)

@@ -2,7 +2,10 @@
 
 A worker registers its types before it subscribes. Before a worker skips a type for the first time, it reads the
 registry. Further skips rely on the regular reads for `SKIP_LEASE_SECONDS`, so they cost no request. In return, a worker
-with an additional type is ready only when those leases have ended. It withdraws its types when it begins to stop.
+with an additional type is ready only when those leases have ended.
+
+A worker withdraws its types when it begins to stop. It may only be restarting, so the others skip those types only
+after `RESTART_SECONDS`.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ REQUEST_SECONDS = 5.0
 RETRY_SECONDS = 2.0
 OFFER_SECONDS = 3 * HEARTBEAT_SECONDS
 """A consumer keeps offering a takeover for this long after it was last able to, so that a rebalance does not end it."""
+RESTART_SECONDS = 30.0
 KEY_REPORT_SECONDS = 3600.0
 MAX_ANNOUNCING_SECONDS = 60.0
 """A worker that cannot write its registration becomes ready after this long. The heartbeat reports the error."""
@@ -64,6 +68,11 @@ def types_of(handlers: Collection[Handler]) -> frozenset[str]:
 
 def _upcast_of(message_type: str) -> str:
     return f"{message_type} (upcast)"
+
+
+def _names_of(published_type: str, current_type: str) -> set[str]:
+    """Return the registered names under which a worker would handle a message."""
+    return {published_type, current_type, _upcast_of(published_type)}
 
 
 def _versions_of(group: GroupKey, registrations: Iterable[Registration]) -> set[frozenset[str]]:
@@ -90,6 +99,7 @@ class RegisteredPeers(Peers):
         self._missing_types = frozenset[str]()  # other workers handle them
         self._awaited_types = set[str]()  # those of them that this worker has received
         self._abandoned_types = set[str]()  # it has awaited them, and has not received them again since
+        self._withdrawn_at: dict[str, float] = {}  # by type; when the last other worker with it has stopped
         self._checked_at: dict[str, float] = {}  # by type
         self._rivals_since: dict[str, float] = {}  # the other functions of the group's schedule
         self._announced_at = time.monotonic() + MAX_ANNOUNCING_SECONDS
@@ -142,15 +152,21 @@ class RegisteredPeers(Peers):
         if not self._missing_types and not self._abandoned_types:
             return False
 
-        names = {published_type, current_type, _upcast_of(published_type)}
+        names = _names_of(published_type, current_type)
         awaited = self._missing_types & names
         if not awaited <= self._awaited_types:
             logger.info(LEFT_TO_OTHERS, *self._group, ", ".join(sorted(awaited)))
             self._awaited_types |= awaited
-        elif not awaited and (abandoned := self._abandoned_types & names):
+
+        abandoned = self._abandoned_types & names
+        if abandoned and not awaited and not self.may_be_restarting(published_type, current_type):
             logger.warning(NO_LONGER_HANDLED, *self._group, ", ".join(sorted(abandoned)))
             self._abandoned_types -= abandoned
         return bool(awaited)
+
+    def may_be_restarting(self, published_type: str, current_type: str) -> bool:
+        withdrawn_at = max(self._withdrawn_at.get(name, -inf) for name in _names_of(published_type, current_type))
+        return time.monotonic() < withdrawn_at + RESTART_SECONDS
 
     async def _refresh(self, watcher: Watcher) -> None:
         if watcher.error is None:  # otherwise the watcher is retrying already
@@ -180,6 +196,7 @@ class RegisteredPeers(Peers):
         self._snapshots = snapshots
         self._versions = [_versions_of(self._group, watcher.possibly_live()) for watcher in watchers]
         handled = frozenset(name for versions in self._versions for types in versions for name in types)
+        self._withdrawn_at |= dict.fromkeys(self._missing_types - handled, time.monotonic())
         self._missing_types = handled - self._types
 
         self._abandoned_types |= self._awaited_types - self._missing_types

@@ -94,6 +94,20 @@ async def test_nothing_waits_for_a_canary_that_has_stopped(new_app: NewApp) -> N
         assert await stable.seconds_for([*events(Refund), *events(Order)]) < HANDOVER_SECONDS
 
 
+@pytest.mark.parametrize("downtime_seconds", [5, 20])
+async def test_no_refund_is_skipped_while_the_only_canary_restarts(new_app: NewApp, downtime_seconds: int) -> None:
+    async with stable_worker(new_app) as stable:
+        async with Canary(new_app).working():
+            pass
+
+        assert await stable.seconds_for([*events(Refund), *events(Order)]) < HANDOVER_SECONDS
+        await anyio.sleep(downtime_seconds)
+
+        canary = Canary(new_app)
+        async with canary.working():
+            await eventually(lambda: len(canary.handled) == 20)
+
+
 async def test_only_refunds_wait_for_a_canary_that_was_killed(new_app: NewApp) -> None:
     canary = Canary(new_app)
     async with stable_worker(new_app) as stable, canary.working():
@@ -234,5 +248,6 @@ async def test_a_canary_and_its_rollback_warn_only_of_a_skipped_refund(
         await stable.seconds_for(events(Order))
         assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
 
-        await stable.seconds_for([*events(Refund), *events(Order)])
+        await stable.publish(events(Refund))
+        await eventually(stable.is_drained)
         assert len(logged(caplog, "the last worker that handled Refund has stopped", logging.WARNING)) == 1
