@@ -12,6 +12,7 @@ import logging
 import time
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any
 
 from reliamq.parts._revocation import cancel_revocation
@@ -48,6 +49,9 @@ JOIN = script("join")
 HEARTBEAT_SECONDS = TICK_SECONDS
 MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
+DEPLOY_SECONDS = 15.0
+HEARTBEATS_PER_INTERVAL_IN_DEPLOY = 5
+"""For `DEPLOY_SECONDS` after a consumer has joined, another is likely to leave, and only a heartbeat shows that."""
 HEARTBEAT_RETRY_SECONDS = 0.3
 IDLE_CHECK_SECONDS = 0.1
 STALL_FRACTION = 2 / 3
@@ -79,6 +83,7 @@ class Membership(PartitionSupervisor[StreamPartition]):
         self._trimmer: Trimmer | None = None
         self._groups: frozenset[str] = frozenset()
         self._interval = HEARTBEAT_SECONDS
+        self._deploy_ends_at = -inf
 
         # An outage affects all partitions at once, so each kind of warning is rate-limited for the whole group.
         self._retry_log = OutageLog(logger)
@@ -175,7 +180,8 @@ class Membership(PartitionSupervisor[StreamPartition]):
             if self._trimmer is not None and self._trimmer.is_due:
                 await self._trim(self._trimmer)
 
-            await self._sleep(seconds_until_turn(self.label, self._interval))
+            heartbeats = HEARTBEATS_PER_INTERVAL_IN_DEPLOY if began < self._deploy_ends_at else 1
+            await self._sleep(seconds_until_turn(self.label, self._interval / heartbeats))
 
     async def _drain(self, servers: Servers) -> None:
         """Leave the group, and keep the lease of each partition until its handlers have finished."""
@@ -188,6 +194,9 @@ class Membership(PartitionSupervisor[StreamPartition]):
 
     def _rebalance(self, client: ConsumerClient, members: frozenset[bytes], partition_count: int) -> None:
         if self._assigned_for != (self._member, members, partition_count):
+            if len(members) > (1 if self._assigned_for is None else len(self._assigned_for[1])):
+                self._deploy_ends_at = time.monotonic() + DEPLOY_SECONDS
+
             self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
             self._assigned_for = self._member, members, partition_count
             for number in self._assigned & self.partitions.keys():
