@@ -9,7 +9,7 @@ import gc
 
 __all__ = ["begin_startup", "end_startup"]
 
-STARTUP_THRESHOLD = 200_000
+STARTUP_THRESHOLD = 500_000
 """The number of new objects that triggers a collection. It is finite, because a start may wait for a server."""
 _DEFAULT_THRESHOLD = gc.get_threshold()[0]
 
@@ -25,5 +25,4 @@ def end_startup() -> None:
     if gc.get_threshold()[0] == STARTUP_THRESHOLD:
         gc.set_threshold(_DEFAULT_THRESHOLD)
 
-    gc.collect()
-    gc.freeze()
+    gc.freeze()  # a collection first would take 0.1 s, and free about a thousand objects

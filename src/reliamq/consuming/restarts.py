@@ -14,7 +14,7 @@ from reliamq.telemetry.health import HEARTBEAT_SECONDS
 __all__ = ["RestartingConsumers"]
 
 STARTUP_SECONDS = 15.0
-STARTUP_POLL_SECONDS = 0.05
+STARTUP_POLL_SECONDS = 0.02
 
 
 class RestartingConsumers:
