@@ -19,6 +19,7 @@ from reliamq.spi import (
     Confirmation,
     Durability,
     GroupSpec,
+    Outcome,
     Publisher,
     Rejection,
     RejectionReason,
@@ -68,6 +69,15 @@ async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, s
         return isinstance(outcome, Confirmation)
 
     await eventually(is_confirmed, describe=lambda: outcome)
+
+
+async def send_after_wipe(publisher: Publisher, topic: str) -> Outcome:
+    """Return the outcome of a message, after another has shown the publisher that the topic is gone."""
+    (first,) = await publisher.send([message(topic, "first")], deadline=deadline())
+    assert not isinstance(first, Confirmation)
+
+    (second,) = await publisher.send([message(topic, "second")], deadline=deadline())
+    return second
 
 
 def loss_reports(caplog: pytest.LogCaptureFixture, topic: str) -> list[str]:
@@ -143,7 +153,7 @@ async def test_a_replicated_topic_is_not_declared_again_on_a_single_node(
     await anyio.to_thread.run_sync(broker.wipe)
 
     async with backend.publisher() as publisher:
-        (outcome,) = await publisher.send([message(topic, "refused")], deadline=deadline())
+        outcome = await send_after_wipe(publisher, topic)
 
     assert isinstance(outcome, Rejection)
     assert not outcome.reason.judges_message, "a relay keeps the row"
@@ -198,7 +208,7 @@ async def test_an_unknown_number_of_nodes_does_not_count_as_enough(
 
     async with backend.publisher() as publisher:
         if waits:
-            (outcome,) = await publisher.send([message(topic, "refused")], deadline=deadline())
+            outcome = await send_after_wipe(publisher, topic)
             assert isinstance(outcome, Rejection)
             assert not outcome.reason.judges_message, "a relay keeps the row"
             assert "the number of nodes is unknown" in outcome.detail
@@ -212,9 +222,8 @@ async def test_an_unknown_number_of_nodes_does_not_count_as_enough(
 
 async def test_a_node_without_its_metadata_store_is_unavailable_and_has_lost_nothing(broker, backend, caplog):
     """After a full disk has stopped Khepri, a node reports every exchange and queue as missing."""
-    first, second = [await declare(backend, "g") for _ in range(2)]
-
     async with backend.publisher() as publisher:
+        first, second = [await declare(backend, "g") for _ in range(2)]  # so that the publisher has to look them up
         await publish_until_confirmed(publisher, first, "before")
         with broker.without_metadata_store():
             (outcome,) = await publisher.send([message(second, "during")], deadline=deadline())
