@@ -273,18 +273,23 @@ async def test_retries_that_fill_the_budget_do_not_block_another_partition(backe
 @pytest.mark.full
 async def test_topics_with_one_partition_spread_over_workers_that_start_one_by_one(kafka, backend):
     specs = await declare(backend, 6)
+    workers = []
+
+    async def is_balanced():
+        for handled in workers:
+            handled.clear()
+        for spec in specs:
+            await publish(backend.settings, spec.name, 1)
+
+        await eventually(lambda: sum(map(len, workers)) == 6)
+        return list(map(len, workers)) == [2, 2, 2]
 
     async with AsyncExitStack() as stack:
-        workers = []
         for _ in range(3):
             workers.append(await stack.enter_async_context(consuming(KafkaBackend(kafka.url, kafka.options), specs)))
             await wait_for_owners(backend, specs, len(workers))
 
-        for spec in specs:
-            await publish(backend.settings, spec.name, 1)
-        await eventually(lambda: sum(map(len, workers)) == 6)
-
-    assert list(map(len, workers)) == [2, 2, 2]
+        await eventually(is_balanced, describe=lambda: list(map(len, workers)))  # a move takes a second rebalance
 
 
 async def test_a_second_declaration_and_the_status_read_shared_data_once(backend, sent):
