@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 
 from reliamq.cli.process_one import exit_on_sigterm
+from reliamq.cli.processes.forking import Forked, catches_forked
 
 __all__ = ["main"]
 
@@ -13,9 +15,31 @@ def main() -> None:
     """Run the command in `sys.argv`."""
     exit_on_sigterm()
     try:
-        _run(*sys.argv[1:])
+        if (arguments := _run_until_fork()) is not None:
+            _run_worker(arguments)
     except KeyboardInterrupt:  # during an import
         sys.exit(130)
+
+
+def _run_until_fork() -> Sequence[str] | None:
+    """Run the command. In a worker that it has forked, return the worker's arguments."""
+    token = catches_forked.set(True)
+    try:
+        _run(*sys.argv[1:])
+    except Forked as forked:
+        return forked.arguments
+    finally:
+        catches_forked.reset(token)
+    return None
+
+
+def _run_worker(arguments: Sequence[str]) -> None:
+    import typer
+
+    from reliamq.cli import worker_process
+
+    sys.argv[1:] = arguments
+    typer.run(worker_process.main)
 
 
 def _run(name: str = "", *rest: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 
 __all__ = ["EARLY_SECONDS", "TICK_SECONDS", "seconds_until_turn"]
@@ -9,7 +10,7 @@ __all__ = ["EARLY_SECONDS", "TICK_SECONDS", "seconds_until_turn"]
 TICK_SECONDS = 1.0
 EARLY_SECONDS = 0.005
 """How early a timer may fire."""
-PROCESS_OFFSET_SECONDS = hash(__name__) % 1000 / 1000
+PROCESS_OFFSET_SECONDS = random.random()  # noqa: S311  # not for security
 """Differs between processes, so that the workers of a host do not all wake at once."""
 
 

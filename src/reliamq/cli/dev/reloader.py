@@ -9,7 +9,6 @@ import math
 import os
 import secrets
 import socket
-import subprocess
 import time
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
@@ -23,7 +22,7 @@ from reliamq.cli.dev.port import answer_unavailable
 from reliamq.cli.dev.sources import source_roots
 from reliamq.cli.dev.watcher import Watcher
 from reliamq.cli.output.terminal import EXIT_ERROR, print_notice
-from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit
+from reliamq.cli.processes.supervisor import Process, SupervisedChild, Supervisor, describe_exit
 from reliamq.runtime.text import visible
 from reliamq.settings.errors import ENV_FILE
 
@@ -143,7 +142,7 @@ class Reloader(Supervisor):
             print_notice("waiting for running handlers to finish; the setting worker.stop_deadline limits this")
             self._has_reported_slow_stop = True
 
-    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
         self._read_reports()
         self._reports.close()
         if self._stop_level or child.stopping_since is not None:

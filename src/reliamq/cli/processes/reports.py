@@ -84,15 +84,19 @@ class ReportCollector:
 
     @contextmanager
     def pipe_for(self, name: str) -> Iterator[int]:
-        """Yield the write end of a pipe for a new worker process to inherit. A thread reads the worker's reports."""
+        """Yield the write end of a pipe for a new worker process to inherit. After the block, a thread reads it."""
         read_end, write_end = os.pipe()
-        worker = _WorkerState()
-        threading.Thread(target=worker.read_reports, args=(read_end,), name=f"reports of {name}", daemon=True).start()
         try:
             yield write_end
-            self._workers[name] = worker
+        except BaseException:
+            os.close(read_end)
+            raise
         finally:
             os.close(write_end)
+
+        worker = _WorkerState()
+        self._workers[name] = worker
+        threading.Thread(target=worker.read_reports, args=(read_end,), name=f"reports of {name}", daemon=True).start()
 
     def mark_exited(self, name: str) -> None:
         """Record that a worker process has exited. Its last reports still count toward the metrics."""

@@ -15,15 +15,18 @@ from contextvars import ContextVar
 from types import FrameType
 
 from reliamq.cli.output.terminal import EXIT_ERROR
+from reliamq.cli.processes.forking import ForkedProcess
 from reliamq.runtime.backoff import RestartDelay
 
-__all__ = ["SupervisedChild", "Supervisor", "describe_exit", "worker_program"]
+__all__ = ["Process", "SupervisedChild", "Supervisor", "describe_exit", "worker_program"]
 
 POLL_SECONDS = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 """What children are sent for the first, second and third signal: finish the handlers, cancel them, and die."""
 worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default=("-m", "reliamq.cli.worker_process"))
 """The Python arguments that start a worker. The Django command replaces them, to run workers through `manage.py`."""
+
+Process = subprocess.Popen[bytes] | ForkedProcess
 
 
 class SupervisedChild:
@@ -44,7 +47,7 @@ class SupervisedChild:
         self._started_at = 0.0
         self._signals_sent = 0
 
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Process | None = None
         self.start_at = 0.0
         self.stopping_since: float | None = None
 
@@ -61,16 +64,25 @@ class SupervisedChild:
     def spawn(self, environment: Mapping[str, str], descriptors: Mapping[str, int]) -> int:
         """Start a process, and return its id. It inherits each file descriptor, and gets it as `--NAME=NUMBER`."""
         options = {"supervisor": os.getpid(), **descriptors}
-        self.process = subprocess.Popen(  # noqa: S603  # our own program
+        process = subprocess.Popen(  # noqa: S603  # our own program
             [*self._command, *(f"--{name}={number}" for name, number in options.items())],
             env=environment,
             pass_fds=list(descriptors.values()),
             start_new_session=True,  # Ctrl-C in the terminal then reaches only the supervisor, which forwards it once
         )
+        return self._watch(process)
+
+    def fork(self, environment: Mapping[str, str], descriptors: Mapping[str, int]) -> int:
+        """Like `spawn`, but fork a worker. In that process, raise `Forked`."""
+        arguments = self._command[1 + len(worker_program.get()) :]
+        return self._watch(ForkedProcess([*arguments, f"--supervisor={os.getpid()}"], environment, descriptors))
+
+    def _watch(self, process: Process) -> int:
+        self.process = process
         self._started_at = time.monotonic()
         self._signals_sent = 0
         self.stopping_since = None
-        return self.process.pid
+        return process.pid
 
     def stop(self, level: int) -> None:
         """Send the next signal unless `level` is reached: 1 lets handlers finish, 2 cancels them, and 3 kills."""
@@ -165,10 +177,10 @@ class Supervisor(ABC):
         """Report that `_start` has failed, and is retried in `delay` seconds."""
 
     @abstractmethod
-    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
         """Decide what follows an exit. Unless this delays or aborts, the next process starts at once."""
 
 
-def describe_exit(code: int) -> str:
+def describe_exit(code: int | None) -> str:
     """Return how a process ended, as the predicate of a sentence."""
-    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"

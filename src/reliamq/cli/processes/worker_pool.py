@@ -3,7 +3,7 @@
 The relay of `reliamq run --relay` has its own process, so that a handler that blocks or crashes cannot stop it. So
 has the dashboard of `--ui`: its jobs open and close the application, and its scans take time and memory.
 
-Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
+Workers share no connections with the supervisor. If it serves health or metrics, each worker reports to it
 through a pipe.
 """
 
@@ -12,11 +12,11 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
 
 import typer
@@ -24,9 +24,10 @@ import typer
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.garbage_collection import begin_startup, end_startup
 from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL
+from reliamq.cli.processes.forking import Forked, can_fork
 from reliamq.cli.processes.gate import closed_gate
 from reliamq.cli.processes.reports import ReportCollector
-from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit, worker_program
+from reliamq.cli.processes.supervisor import Process, SupervisedChild, Supervisor, describe_exit, worker_program
 from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, listen
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.spi import WORKER_NUMBER
@@ -41,6 +42,9 @@ __all__ = ["WorkerPool", "supervise", "worker_command"]
 logger = logging.getLogger("reliamq.run")
 
 DASHBOARD = "dashboard"
+WORKER_MODULES = ("reliamq.cli.worker_process",)
+RELAY_MODULES = ("sqlalchemy.ext.asyncio", "sqlalchemy.dialects.postgresql")
+"""Not reliamq's modules that use them, which must see the patches of an instrumentation in the application."""
 UNREACHABLE = "could not reach the broker, the database or the schema registry"
 
 
@@ -73,14 +77,20 @@ def supervise(
     """Open all ports, run a `WorkerPool`, and exit with its code. The options are those of `reliamq run`.
 
     The workers import `target` while this process does. `load_app` then checks it, and sets up logging.
+
+    Raises:
+        Forked: In a worker that this process has forked.
     """
     begin_startup()
+    if can_fork():
+        _import_before_fork(relay=relay)
+
     is_monitored = any(option is not None for option in (metrics, health, health_file))
     collector = ReportCollector(lambda: app.health())  # it is loaded before the first probe
     pool = WorkerPool(command, workers, collector if is_monitored else None, relay=relay)
 
     with ExitStack() as stack:
-        with pool.preloading():
+        with pool.preloading(forks=can_fork() and target.partition(":")[0] not in sys.modules):
             from reliamq.cli.application import import_beside_workers
             from reliamq.cli.processes.monitoring import monitor_in_thread, parse_address, start_monitoring
 
@@ -97,6 +107,12 @@ def supervise(
                 stack.enter_context(monitor_in_thread(app))
 
         raise typer.Exit(pool.run())
+
+
+def _import_before_fork(*, relay: bool) -> None:
+    for name in WORKER_MODULES + (RELAY_MODULES if relay else ()):
+        with suppress(ImportError):  # the import of the application names the missing extra
+            import_module(name)
 
 
 class WorkerPool(Supervisor):
@@ -129,15 +145,19 @@ class WorkerPool(Supervisor):
         metrics_registry.increment(names.RESTARTS, number=0)
 
     @contextmanager
-    def preloading(self) -> Iterator[None]:
+    def preloading(self, *, forks: bool) -> Iterator[None]:
         """Start the processes, which only import the application during the block. They are killed if it fails."""
         with closed_gate(len(self._children)) as gate:
             try:
-                for child in self._children:
-                    with suppress(OSError):  # `run` tries again, and reports the error
-                        self._spawn(child, gate=gate)
+                with ExitStack() as pipes:  # their threads start after the last fork
+                    for child in self._children:
+                        start = child.fork if forks else child.spawn
+                        with suppress(OSError):  # `run` tries again, and reports the error
+                            start(self._environment_of(child), {**self._descriptors_for(child, pipes), "gate": gate})
                 yield
                 self._handle_signals()
+            except Forked:
+                raise
             except BaseException:
                 self.discard_processes()
                 raise
@@ -158,17 +178,19 @@ class WorkerPool(Supervisor):
         self._children = list(self._names)
 
     def _start(self, child: SupervisedChild) -> None:
-        self._log_start(child, self._spawn(child))
+        with ExitStack() as pipes:
+            pid = child.spawn(self._environment_of(child), self._descriptors_for(child, pipes))
+        self._log_start(child, pid)
 
-    def _spawn(self, child: SupervisedChild, **descriptors: int) -> int:
-        environment = {**os.environ, WORKER_NUMBER: str(self._children.index(child))}
+    def _environment_of(self, child: SupervisedChild) -> dict[str, str]:
+        return {**os.environ, WORKER_NUMBER: str(self._children.index(child))}
+
+    def _descriptors_for(self, child: SupervisedChild, pipes: ExitStack) -> dict[str, int]:
         if self._listener is not None and self._names[child] == DASHBOARD:
-            return child.spawn(environment, {"listener": self._listener.fileno()})
+            return {"listener": self._listener.fileno()}
         if self._collector is None:
-            return child.spawn(environment, descriptors)
-
-        with self._collector.pipe_for(self._names[child]) as pipe:
-            return child.spawn(environment, {"reports": pipe, **descriptors})
+            return {}
+        return {"reports": pipes.enter_context(self._collector.pipe_for(self._names[child]))}
 
     def _log_start(self, child: SupervisedChild, pid: int) -> None:
         logger.info("%s %d started", self._role(child), pid)
@@ -185,7 +207,7 @@ class WorkerPool(Supervisor):
     def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
         logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(child), error, delay)
 
-    def _on_exit(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
         if self._names[child] == DASHBOARD:
             if not self._stop_level:
                 self._restart_later(child, process)
@@ -205,7 +227,7 @@ class WorkerPool(Supervisor):
             metrics_registry.increment(names.RESTARTS)
             self._restart_later(child, process)
 
-    def _restart_later(self, child: SupervisedChild, process: subprocess.Popen[bytes]) -> None:
+    def _restart_later(self, child: SupervisedChild, process: Process) -> None:
         cause = UNREACHABLE if process.returncode == EXIT_TEMPFAIL else describe_exit(process.returncode)
         delay = child.back_off(child.uptime)
         logger.error("%s %d %s; restarting in %.1f s", self._role(child), process.pid, cause, delay)
