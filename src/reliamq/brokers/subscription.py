@@ -51,8 +51,8 @@ class DeferredSubscription:
     def _allows_long_waits(self) -> bool:
         return allows_long_waits(self._connection.client)
 
-    def _start_draining(self) -> None:
-        start_draining(self._connection.client)
+    async def _start_draining(self) -> None:
+        await start_draining(self._connection.client)
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
         if self._connection.client is None and not await wait_for_event(self._connection.opened, wait.total_seconds()):

@@ -244,10 +244,10 @@ class Consumer:
                 receiving.start_soon(receiver.run)
                 receiving.start_soon(self._obey_waits, receiver, dispatcher, stop)
                 await stop.wait()
+                await start_draining(subscription)
                 receiving.cancel_scope.cancel()
 
             dispatcher.close()
-            start_draining(subscription)
             in_flight.recheck_waits()
             handler_tasks.cancel_scope.deadline = anyio.current_time() + self._settings.stop_deadline.total_seconds()
 

@@ -177,8 +177,8 @@ class _ObservedSubscription:
     def _allows_long_waits(self) -> bool:
         return allows_long_waits(self._subscription)
 
-    def _start_draining(self) -> None:
-        start_draining(self._subscription)
+    async def _start_draining(self) -> None:
+        await start_draining(self._subscription)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         late = await self._subscription.settle(settlements)

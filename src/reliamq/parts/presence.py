@@ -112,8 +112,8 @@ class Presence(ABC):
         self._last_request_at = time.monotonic() - IDLE_SECONDS
         self.changed.set()
 
-    def _start_draining(self) -> None:
-        """Record that the worker requests no more messages, so that only partitions with running handlers must stay."""
+    async def _start_draining(self) -> None:
+        """Record that the worker is about to stop, so that only partitions with running handlers must stay."""
         self._is_draining = True
 
     def is_idle(self) -> bool:

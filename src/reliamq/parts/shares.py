@@ -134,9 +134,9 @@ class ShareSubscription(ABC, Generic[S, Content]):
         """Whether this consumer is in its group; see `reliamq.spi.TellsJoined`."""
         return self._presence.joined
 
-    def _start_draining(self) -> None:
+    async def _start_draining(self) -> None:
         """See `reliamq.runtime.draining`."""
-        self._presence._start_draining()
+        await self._presence._start_draining()
 
     # --- receiving -------------------------------------------------------------------------------------------------
 

@@ -38,11 +38,13 @@ class Terms(BaseModel, frozen=True):
         is_cooperative: Whether all consumers of the group understand claims.
         revoked: The assigned partitions that the consumer must release.
         has_moves: Whether any consumer of the group must release a partition.
+        has_peers: Whether the group has other consumers.
     """
 
     is_cooperative: bool = False
     revoked: frozenset[int] = frozenset()
     has_moves: bool = False
+    has_peers: bool = False
 
 
 def holders_of(claims: Mapping[str, Claim], partitions: Collection[int]) -> dict[int, str]:
@@ -62,6 +64,8 @@ def respect_claims(
     assignments = {}
     for member, numbers in targets.items():
         revoked = frozenset(number for number in moving if holders[number] == member)
-        terms = Terms(is_cooperative=is_cooperative, revoked=revoked, has_moves=bool(moving))
+        terms = Terms(
+            is_cooperative=is_cooperative, revoked=revoked, has_moves=bool(moving), has_peers=len(targets) > 1
+        )
         assignments[member] = sorted(set(numbers) - moving | revoked), terms
     return assignments

@@ -37,7 +37,7 @@ class Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the
         member_id: The id under which the consumer has served its partitions without interruption, if it has.
         joining_since: When the running cooperative rebalance began, in monotonic seconds.
         has_joined: Set when that rebalance ends.
-        is_draining: Whether the consumer tells its group that its worker is stopping.
+        is_draining: Whether the consumer has told its group that its worker is stopping.
         leaving: Whether the consumer is leaving its group, so that its last commit must not be blocked.
         has_left: Whether further callbacks are ignored.
     """
@@ -64,6 +64,10 @@ class Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the
     def is_cooperative(self) -> bool:
         """Whether the consumer may serve its partitions during the next rebalance."""
         return self.is_continuous and self.terms is not None and self.terms.is_cooperative
+
+    @property
+    def has_peers(self) -> bool:
+        return self.terms is not None and self.terms.has_peers
 
     @property
     def revoked(self) -> frozenset[int]:

@@ -91,6 +91,8 @@ from other partitions, which may have no records. A window that drains more slow
 """
 MAX_POLL_RECORDS = 400
 """The maximum number of records in a poll. It is small, because unpacking the records delays heartbeats."""
+HANDOVER_SECONDS = 3.0
+"""How long a stopping consumer keeps serving while it hands its partitions over."""
 REJOIN_SECONDS = 0.5
 METADATA_RETRY_SECONDS = 2.0
 SETTLE_SECONDS = 2.0
@@ -348,27 +350,38 @@ class Membership(Presence):
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
     def _check_rebalance(self, listener: Listener) -> None:
-        """Start a rebalance if a revoked partition has drained. Raise `BrokerUnavailable` if one does not end."""
+        """Start a rebalance to release partitions. Raise `BrokerUnavailable` if one does not end."""
         if listener.joining_since is not None:
             check_rebalance_time(self._settings, self._group, listener.joining_since)
-        elif not self.rebalancing and any(map(self._is_drained, listener.revoked)):
-            request_rejoin(listener.consumer)
-        elif self._must_announce_stop(listener):
-            for window in self.windows.values():
-                revoke(window)
-            listener.is_draining = True
+            return
+
+        has_drained = not self.rebalancing and any(map(self._is_drained, listener.revoked))
+        if has_drained or (self._can_hand_over(listener) and not listener.is_draining):
             request_rejoin(listener.consumer)
 
-    def _must_announce_stop(self, listener: Listener) -> bool:
-        """Return whether a long job keeps this stopping consumer in its group, with partitions that could move."""
-        is_static = self._settings.member_name is not None  # its successor would get the reduced assignment
-        if not self._is_draining or listener.is_draining or not listener.is_cooperative or is_static:
-            return False
-        return any(map(has_long_job, self.windows.values()))
+    def _can_hand_over(self, listener: Listener) -> bool:
+        """Return whether this consumer is stopping, and others can take its partitions in a cooperative rebalance."""
+        return self._is_draining and self.joined and listener.is_cooperative and listener.has_peers
 
-    def _start_draining(self) -> None:
-        super()._start_draining()
+    async def _start_draining(self) -> None:
+        """Serve each partition until its next owner is ready. After leaving, it would wait for a heartbeat of each."""
+        if self._settings.member_name is not None:  # the successor of a static member would get no partitions
+            return
+
+        await super()._start_draining()
         self._should_poll.set()
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HANDOVER_SECONDS):
+                while self._can_hand_over(self._listener) and not self._has_handed_over():  # noqa: ASYNC110  # jobs age
+                    await asyncio.sleep(POLL_SECONDS)
+
+    def _has_handed_over(self) -> bool:
+        """Return whether all partitions have moved, except those with a long job and those that no consumer takes."""
+        listener = self._listener
+        if not listener.is_draining or listener.joining_since is not None:
+            return False
+        return all(number in self.windows and has_long_job(self.windows[number]) for number in listener.revoked)
 
     def _is_drained(self, number: int) -> bool:
         return number not in self.windows or is_drained(self.windows[number])
@@ -399,6 +412,7 @@ class Membership(Presence):
             return Claim(generation=generation)
 
         windows = sorted(self.windows.values(), key=lambda window: (is_revoked(window), not has_long_job(window)))
+        listener.is_draining = self._is_draining
         numbers = *(window.number for window in windows), *(self._unopened or ())
         return Claim(generation=generation, partitions=numbers, is_draining=listener.is_draining)
 

@@ -113,8 +113,8 @@ class Membership(PartitionSupervisor[Partition]):
         super().abandon()
         self._wakeup.set()
 
-    def _start_draining(self) -> None:
-        super()._start_draining()
+    async def _start_draining(self) -> None:
+        await super()._start_draining()
         self._wakeup.set()
 
     def _describe(self, error: BaseException) -> str:

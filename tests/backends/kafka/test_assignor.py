@@ -111,7 +111,7 @@ def test_a_claimed_partition_moves_only_after_its_owner_has_released_it():
     revoked = old.terms.revoked
     old.busy.clear()
     rebalance_cooperatively(new, old)
-    assert (new.assigned, new.terms) == (revoked, Terms(is_cooperative=True))
+    assert (new.assigned, new.terms) == (revoked, Terms(is_cooperative=True, has_peers=True))
 
 
 def test_partitions_with_long_jobs_are_the_last_to_move():

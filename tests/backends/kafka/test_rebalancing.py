@@ -9,12 +9,14 @@ from datetime import timedelta
 
 import pytest
 
+from reliamq.runtime.draining import start_draining
 from reliamq.spi import Ack
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.wire.private import coordinator
 from tests.backends.kafka.conftest import PARTITIONS
 from tests.backends.kafka.test_membership import LEASE, publish, receive
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
@@ -72,6 +74,22 @@ async def test_a_partition_moves_when_its_long_job_ends_and_no_warning_is_logged
         await eventually(has_moved)
 
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@pytest.mark.full
+async def test_a_stopping_consumer_hands_over_all_partitions_before_it_leaves(backend, settings, topic, monkeypatch):
+    monkeypatch.setattr("reliamq_kafka.consuming.membership.HANDOVER_SECONDS", TIMEOUT_SECONDS)
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(backend.subscription(topic, "g", lease=LEASE)) for _ in "ab"]
+        await join(first)
+        await join(second)
+        await eventually(lambda: first._membership._listener.has_peers)
+
+        await start_draining(first)
+        await publish(settings, topic, COUNT)
+
+        assert len({partition_of(delivery) for delivery in await receive(second, COUNT)}) == PARTITIONS
+        assert first.joined
 
 
 @pytest.fixture

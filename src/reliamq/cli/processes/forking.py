@@ -9,13 +9,12 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 
-__all__ = ["Forked", "ForkedProcess", "can_fork", "catches_forked"]
+__all__ = ["Forked", "ForkedProcess", "can_fork", "run_until_fork"]
 
-catches_forked = ContextVar("catches_forked", default=False)
-"""Whether the entry point handles `Forked`."""
+_may_fork = ContextVar("may_fork", default=False)
 
 
 class Forked(BaseException):
@@ -30,9 +29,21 @@ class Forked(BaseException):
         self.arguments = arguments
 
 
+def run_until_fork(command: Callable[[], object]) -> Sequence[str] | None:
+    """Run a command of the program, and allow it to fork. In a forked worker, return the worker's arguments."""
+    token = _may_fork.set(True)
+    try:
+        command()
+    except Forked as forked:
+        return forked.arguments
+    finally:
+        _may_fork.reset(token)
+    return None
+
+
 def can_fork() -> bool:
     """Return whether forking is safe. An agent such as `ddtrace-run` has started threads, whose locks may be held."""
-    if sys.platform != "linux" or not catches_forked.get():
+    if sys.platform != "linux" or not _may_fork.get():
         return False
 
     try:
