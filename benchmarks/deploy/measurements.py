@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from tests.support.run import supervised_run
 from tests.support.servers.cluster import Cluster
+from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.postgresql import PostgresqlServer
 from tests.system.scale import checker
 from tests.system.scale.database import database_server
@@ -143,6 +144,8 @@ def measure_selected(broker: str, size: Size, names: Collection[str], measuremen
     with supervised_run(), database_server() as server:
         cluster = CLUSTERS[broker].shared()  # it ends with the supervised run
         cluster.wait_until_healthy()
+        if isinstance(cluster, KafkaCluster):  # its JIT compiler would compete only with the first version
+            measure_deploys(cluster, server, size, OURS)
 
         for measurement in measurements:
             for name in names:
@@ -154,5 +157,5 @@ def measure_selected(broker: str, size: Size, names: Collection[str], measuremen
 
 
 def measure(broker: str, quick: bool) -> Figures:
-    """Measure both versions. Today's goes first, so the cold broker counts against it."""
+    """Measure both versions."""
     return measure_selected(broker, QUICK if quick else REAL, list(VERSIONS), list(MEASUREMENTS))
