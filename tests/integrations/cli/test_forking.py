@@ -18,7 +18,9 @@ from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
 RECORDING = """
-import atexit
+import atexit, concurrent.futures
+pool = concurrent.futures.ThreadPoolExecutor()
+pool.submit(int)  # an idle thread must not prevent the exit functions
 Path(f"{os.getpid()}.imported").touch()
 atexit.register(Path(f"{os.getpid()}.exited").touch)
 """
