@@ -49,7 +49,8 @@ def _deploys(results: Results) -> Iterator[str]:
         that run as `reliamq run --relay --health`. It gets {size.rate:g} orders per second. The deploy starts a worker,
         waits until `/readyz` succeeds and {size.overlap_seconds:g} s more, and stops an old one with SIGTERM. Each
         worker is replaced {size.deploys} times, and the restart is the median. Kafka and RabbitMQ have three nodes, and
-        Redis has a replica. One unmeasured deploy warms Kafka up for both versions. Latency runs from commit to commit.""")
+        Redis has a replica. One unmeasured deploy warms Kafka up for both versions. Latency runs from commit to
+        commit.""")
     yield table(
         ("Broker", "Version", measured.RESTART, RATIO, *latencies, measured.LOGGED_PROBLEMS),
         [(broker, name, *_deploy_cells(figures, name)) for broker, name, figures in runs],
