@@ -44,7 +44,7 @@ class Causes:
         self._calls: list[tuple[Process, int]] = []
         self._retry_at = defaultdict[int, float](lambda: -inf)
         self._last_callers: dict[int, Process] = {}
-        self._suspects: set[int] = set()  # the keys whose next job may have to run in isolation (C4)
+        self._isolated: set[int] = set()  # the keys whose next job may have to run in isolation (C4)
         self._healthy_at: dict[str, float] = {}
         self._lost_packet_at = defaultdict[str, float](lambda: -inf)
 
@@ -54,7 +54,7 @@ class Causes:
         self._calls.append((worker, key))
         self._last_callers[key] = worker
         if not delivery.crashes:
-            self._suspects.discard(key)
+            self._isolated.discard(key)
 
         try:
             yield
@@ -73,11 +73,11 @@ class Causes:
         now = time.monotonic()
         healthy = {worker.name for worker in self._workers if self._is_healthy(worker)}
         self._healthy_at |= dict.fromkeys(healthy, now)
-        self._suspects |= {each for each, worker in self._last_callers.items() if not self._is_healthy(worker)}
+        self._isolated |= {each for each, worker in self._last_callers.items() if not self._is_healthy(worker)}
         calls = [(worker.name, each) for worker, each in self._calls if worker.name in healthy]
 
         if self._broker in self._unreachable or not healthy:
-            self._suspects |= self._last_callers.keys()  # an expired session looks like a crash
+            self._isolated |= self._last_callers.keys()  # an expired session looks like a crash
             return "an outage"
         if now < self._retry_at[key]:
             return "a retry"
@@ -89,7 +89,7 @@ class Causes:
             return "a takeover"
         if any(now < self._lost_packet_at[name] + HEARTBEAT_SECONDS for name in owners or healthy):
             return "a lost packet"
-        if any(name in owners for name, _ in calls) and any(self._owners_of(each) == owners for each in self._suspects):
+        if any(name in owners for name, _ in calls) and any(self._owners_of(each) == owners for each in self._isolated):
             return "the isolation of a job after a crash"
         return None
 
