@@ -28,7 +28,7 @@ from reliamq.spi import (
     UnknownScheme,
 )
 
-__all__ = ["InstalledBackend", "installed_backends", "open_backend", "open_leases"]
+__all__ = ["InstalledBackend", "import_backend", "installed_backends", "open_backend", "open_leases"]
 
 OUR_DISTRIBUTION = "reliamq"
 
@@ -127,6 +127,11 @@ def _resolve(
     _check_sections(sections)
     point, plugins = _plugin_for(scheme.lower())
     return point, plugins, dict(sections.get(point.name, {}))
+
+
+def import_backend(url: str) -> None:
+    """Import the plugin for the scheme of a URL, without creating a backend. Raises as `open_backend` does."""
+    _plugin_for(url.partition("://")[0].lower())
 
 
 def installed_backends() -> Sequence[InstalledBackend]:

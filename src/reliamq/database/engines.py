@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any
 
-from sqlalchemy import Engine, create_engine, event
-from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+import sqlalchemy.ext.asyncio
+from sqlalchemy import Engine, event
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.asyncpg_commits import note_asyncpg_errors
@@ -75,7 +76,7 @@ def open_background_engine(url: str) -> AbstractAsyncContextManager[AsyncEngine]
 async def _open(url: str, stays_busy: bool, pool_size: int, sqlite_pool_size: int) -> AsyncIterator[AsyncEngine]:
     threads = ConnectionThreads()
     sqlite_options = {"pool_size": sqlite_pool_size, "connect_args": {"async_creator_fn": threads.connect}}
-    engine = _create(create_async_engine, url, sqlite_options, stays_busy, pool_size)
+    engine = _create(url, sqlite_options, stays_busy, pool_size, is_async=True)
     event.listen(engine.sync_engine, "connect", threads.mark_initialized)
     is_closed = _close_late_connections(engine.sync_engine)
     try:
@@ -88,7 +89,7 @@ async def _open(url: str, stays_busy: bool, pool_size: int, sqlite_pool_size: in
 @contextmanager
 def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = DEFAULT_POOL_SIZE) -> Iterator[Engine]:
     """Open an engine with a synchronous driver, and dispose of it on exit. See `open_engine` for the arguments."""
-    engine = _create(create_engine, url, {"pool_size": 1}, stays_busy, pool_size)
+    engine = _create(url, {"pool_size": 1}, stays_busy, pool_size, is_async=False)
     is_closed = _close_late_connections(engine)
     try:
         yield engine
@@ -111,10 +112,13 @@ def _close_late_connections(engine: Engine) -> threading.Event:
     return is_closed
 
 
-def _create(factory: Any, text: str, sqlite_options: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
-    """Create an engine with `factory`. `sqlite_options` are its arguments for a SQLite file."""
+def _create(text: str, sqlite_options: dict[str, Any], stays_busy: bool, pool_size: int, *, is_async: bool) -> Any:
+    """Create an engine. `sqlite_options` are its arguments for a SQLite file."""
     check_whole_number("pool_size", pool_size, least=1)
-    url = read_url(text, is_async=factory is create_async_engine)
+    url = read_url(text, is_async=is_async)
+
+    # An instrumentation may have replaced these functions since this module was imported
+    factory: Any = sqlalchemy.ext.asyncio.create_async_engine if is_async else sqlalchemy.create_engine
     try:
         if url.get_backend_name() != "sqlite":
             idle = pool_size if stays_busy else min(MAX_IDLE_CONNECTIONS, pool_size)

@@ -24,6 +24,20 @@ pool.submit(int)  # an idle thread must not prevent the exit functions
 Path(f"{os.getpid()}.imported").touch()
 atexit.register(Path(f"{os.getpid()}.exited").touch)
 """
+INSTRUMENTATION = """
+import os, pathlib, sys
+if {"reliamq_embedded.plugin", "reliamq.outbox", "aiosqlite"} <= sys.modules.keys():
+    pathlib.Path(f"{os.getpid()}.preloaded").touch()
+
+import sqlalchemy.ext.asyncio
+create_async_engine = sqlalchemy.ext.asyncio.create_async_engine
+
+def instrumented(*arguments, **options):
+    pathlib.Path(f"{os.getpid()}.instrumented").touch()
+    return create_async_engine(*arguments, **options)
+
+sqlalchemy.ext.asyncio.create_async_engine = instrumented
+"""
 AGENT = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start(); "
 
 
@@ -64,6 +78,35 @@ def test_each_process_imports_the_application_and_runs_its_exit_functions(
     assert are_forked == [may_fork and sys.platform == "linux"] * 2
     assert process_ids(folder, "imported") == {supervisor.pid, *(worker.pid for worker in workers)}
     assert process_ids(folder, "exited") == process_ids(folder, "imported")
+
+
+def prepend_to_application(folder: Path, code: str) -> None:
+    application = folder / "orders.py"
+    application.write_text(code + application.read_text())
+
+
+def test_workers_share_the_configured_libraries_and_see_the_applications_instrumentation(folder: Path) -> None:
+    prepend_to_application(folder, INSTRUMENTATION)
+
+    with supervisor_of_two_workers(folder) as process:
+        workers = {worker.pid for worker in psutil.Process(process.pid).children()}
+
+    assert workers <= process_ids(folder, "instrumented")
+    assert (workers <= process_ids(folder, "preloaded")) == (sys.platform == "linux")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("name", "value"), [("BROKER", "unknown://host"), ("DATABASE", "unknown://host"), ("WORKER__LEASE", "soon")]
+)
+def test_the_application_may_correct_an_invalid_variable_when_it_is_imported(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, value: str
+) -> None:
+    monkeypatch.setenv(f"RELIAMQ_{name}", value)
+    prepend_to_application(folder, f"import os\ndel os.environ['RELIAMQ_{name}']\n")
+
+    with supervisor_of_two_workers(folder):
+        assert "ERROR" not in (folder / "run.log").read_text()
 
 
 @pytest.mark.full

@@ -22,7 +22,7 @@ from reliamq.cli.dev.port import answer_unavailable
 from reliamq.cli.dev.sources import source_roots
 from reliamq.cli.dev.watcher import Watcher
 from reliamq.cli.output.terminal import EXIT_ERROR, print_notice
-from reliamq.cli.processes.supervisor import Process, SupervisedChild, Supervisor, describe_exit
+from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit
 from reliamq.runtime.text import visible
 from reliamq.settings.errors import ENV_FILE
 
@@ -142,13 +142,12 @@ class Reloader(Supervisor):
             print_notice("waiting for running handlers to finish; the setting worker.stop_deadline limits this")
             self._has_reported_slow_stop = True
 
-    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
+    def _on_exit(self, child: SupervisedChild, pid: int, code: int) -> None:
         self._read_reports()
         self._reports.close()
         if self._stop_level or child.stopping_since is not None:
             return
 
-        code = process.returncode
         if code == EXIT_REFUSED and not self._has_loaded:
             self._abort()
         elif self._reports.loaded is None or code == EXIT_ERROR:

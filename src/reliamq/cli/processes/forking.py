@@ -41,9 +41,9 @@ def run_until_fork(command: Callable[[], object]) -> Sequence[str] | None:
     return None
 
 
-def can_fork() -> bool:
+def can_fork(app_module: str) -> bool:
     """Return whether forking is safe. An agent such as `ddtrace-run` has started threads, whose locks may be held."""
-    if sys.platform != "linux" or not _may_fork.get():
+    if sys.platform != "linux" or not _may_fork.get() or app_module in sys.modules:
         return False
 
     try:

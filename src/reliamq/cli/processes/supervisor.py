@@ -18,7 +18,7 @@ from reliamq.cli.output.terminal import EXIT_ERROR
 from reliamq.cli.processes.forking import ForkedProcess
 from reliamq.runtime.backoff import RestartDelay
 
-__all__ = ["Process", "SupervisedChild", "Supervisor", "describe_exit", "worker_program"]
+__all__ = ["SupervisedChild", "Supervisor", "describe_exit", "worker_program"]
 
 POLL_SECONDS = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
@@ -150,9 +150,9 @@ class Supervisor(ABC):
     def _check(self, child: SupervisedChild) -> None:
         """Handle the exit of a child's process, or start its next process when that is due."""
         if (process := child.process) is not None:
-            if process.poll() is not None:
+            if (code := process.poll()) is not None:
                 child.process = None
-                self._on_exit(child, process)
+                self._on_exit(child, process.pid, code)
         elif not self._stop_level and time.monotonic() >= child.start_at:
             try:
                 self._start(child)
@@ -177,10 +177,10 @@ class Supervisor(ABC):
         """Report that `_start` has failed, and is retried in `delay` seconds."""
 
     @abstractmethod
-    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
+    def _on_exit(self, child: SupervisedChild, pid: int, code: int) -> None:
         """Decide what follows an exit. Unless this delays or aborts, the next process starts at once."""
 
 
-def describe_exit(code: int | None) -> str:
+def describe_exit(code: int) -> str:
     """Return how a process ended, as the predicate of a sentence."""
-    return f"was killed by signal {-code}" if code is not None and code < 0 else f"exited with code {code}"
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

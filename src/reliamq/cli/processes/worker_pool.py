@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
 
 import typer
@@ -26,8 +25,9 @@ from reliamq.cli.garbage_collection import begin_startup, end_startup
 from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_TEMPFAIL
 from reliamq.cli.processes.forking import Forked, can_fork
 from reliamq.cli.processes.gate import closed_gate
+from reliamq.cli.processes.preloading import preload_libraries
 from reliamq.cli.processes.reports import ReportCollector
-from reliamq.cli.processes.supervisor import Process, SupervisedChild, Supervisor, describe_exit, worker_program
+from reliamq.cli.processes.supervisor import SupervisedChild, Supervisor, describe_exit, worker_program
 from reliamq.cli.processes.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, listen
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.spi import WORKER_NUMBER
@@ -42,9 +42,6 @@ __all__ = ["WorkerPool", "supervise", "worker_command"]
 logger = logging.getLogger("reliamq.run")
 
 DASHBOARD = "dashboard"
-WORKER_MODULES = ("reliamq.cli.worker_process",)
-RELAY_MODULES = ("sqlalchemy.ext.asyncio", "sqlalchemy.dialects.postgresql")
-"""Not reliamq's modules that use them, which must see the patches of an instrumentation in the application."""
 UNREACHABLE = "could not reach the broker, the database or the schema registry"
 
 
@@ -82,15 +79,14 @@ def supervise(
         Forked: In a worker that this process has forked.
     """
     begin_startup()
-    if can_fork():
-        _import_before_fork(relay=relay)
+    forks = _prepare_fork(target)
 
     is_monitored = any(option is not None for option in (metrics, health, health_file))
     collector = ReportCollector(lambda: app.health())  # it is loaded before the first probe
     pool = WorkerPool(command, workers, collector if is_monitored else None, relay=relay)
 
     with ExitStack() as stack:
-        with pool.preloading(forks=can_fork() and target.partition(":")[0] not in sys.modules):
+        with pool.starting(forks=forks):
             from reliamq.cli.application import import_beside_workers
             from reliamq.cli.processes.monitoring import monitor_in_thread, parse_address, start_monitoring
 
@@ -109,10 +105,14 @@ def supervise(
         raise typer.Exit(pool.run())
 
 
-def _import_before_fork(*, relay: bool) -> None:
-    for name in WORKER_MODULES + (RELAY_MODULES if relay else ()):
-        with suppress(ImportError):  # the import of the application names the missing extra
-            import_module(name)
+def _prepare_fork(target: str) -> bool:
+    """Import the libraries if the processes can share them, and return whether they can."""
+    module = target.partition(":")[0]
+    if not can_fork(module):
+        return False
+
+    preload_libraries()
+    return can_fork(module)  # a library may have started a thread
 
 
 class WorkerPool(Supervisor):
@@ -145,7 +145,7 @@ class WorkerPool(Supervisor):
         metrics_registry.increment(names.RESTARTS, number=0)
 
     @contextmanager
-    def preloading(self, *, forks: bool) -> Iterator[None]:
+    def starting(self, *, forks: bool) -> Iterator[None]:
         """Start the processes, which only import the application during the block. They are killed if it fails."""
         with closed_gate(len(self._children)) as gate:
             try:
@@ -167,7 +167,7 @@ class WorkerPool(Supervisor):
                 self._log_start(child, child.process.pid)
 
     def discard_processes(self) -> None:
-        """Kill the processes of `preloading`. `run` starts new ones."""
+        """Kill the processes of `starting`. `run` starts new ones."""
         for child in self._children:
             child.discard()
 
@@ -207,16 +207,15 @@ class WorkerPool(Supervisor):
     def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
         logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(child), error, delay)
 
-    def _on_exit(self, child: SupervisedChild, process: Process) -> None:
+    def _on_exit(self, child: SupervisedChild, pid: int, code: int) -> None:
         if self._names[child] == DASHBOARD:
             if not self._stop_level:
-                self._restart_later(child, process)
+                self._restart_later(child, pid, code)
             return
 
         if self._collector is not None:
             self._collector.mark_exited(self._names[child])
 
-        code = process.returncode
         self._has_run_stably |= child.uptime > STABLE_SECONDS and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
 
         # An invalid configuration stops all workers, unless one has run stably before. In that case the configuration
@@ -225,12 +224,12 @@ class WorkerPool(Supervisor):
             self._abort()
         elif not self._stop_level:
             metrics_registry.increment(names.RESTARTS)
-            self._restart_later(child, process)
+            self._restart_later(child, pid, code)
 
-    def _restart_later(self, child: SupervisedChild, process: Process) -> None:
-        cause = UNREACHABLE if process.returncode == EXIT_TEMPFAIL else describe_exit(process.returncode)
+    def _restart_later(self, child: SupervisedChild, pid: int, code: int) -> None:
+        cause = UNREACHABLE if code == EXIT_TEMPFAIL else describe_exit(code)
         delay = child.back_off(child.uptime)
-        logger.error("%s %d %s; restarting in %.1f s", self._role(child), process.pid, cause, delay)
+        logger.error("%s %d %s; restarting in %.1f s", self._role(child), pid, cause, delay)
 
     def _role(self, child: SupervisedChild) -> str:
         return self._names[child].partition(" ")[0]
