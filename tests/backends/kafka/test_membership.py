@@ -19,6 +19,7 @@ from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.structs import OffsetAndMetadata
 
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -439,6 +440,31 @@ async def test_a_consumer_can_commit_hundreds_of_partitions(
         async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.timeout(TIMEOUT_SECONDS):
             while len(await admin.committed(group_id(topic, "g"), topic, range(count))) < count:
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
+
+
+async def test_a_consumer_fetches_again_if_a_fetch_ends_just_after_a_seek(
+    backend: KafkaBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """C17: aiokafka would wait for its timer, because it still counts that fetch as running."""
+    fetch = Fetcher._proc_fetch_request
+    ended = []
+
+    async def end_after_seek(fetcher: Fetcher, assignment: Any, broker: int, request: Any) -> bool:
+        has_records = await fetch(fetcher, assignment, broker, request)
+        for part in assignment.tps:
+            fetcher.seek_to(part, assignment.state_value(part).position)
+        await asyncio.sleep(0)
+        ended.append(broker)
+        return has_records
+
+    topic = f"topic-{uuid.uuid4().hex}"
+    async with backend.storage() as storage:
+        await storage.declare([TopicSpec(topic, (GroupSpec("g"),), partitions=1)])
+
+    monkeypatch.setattr(group_consumers, "FETCHER_TIMER_SECONDS", 3600)
+    monkeypatch.setattr(Fetcher, "_proc_fetch_request", end_after_seek)
+    async with backend.subscription(topic, "g", lease=LEASE) as consumer, background_tasks(receive(consumer, 1)):
+        await eventually(lambda: len(ended) >= 4)
 
 
 @pytest.mark.full

@@ -18,7 +18,7 @@ from aiokafka.protocol.commit import OffsetCommitRequest
 from aiokafka.protocol.fetch import FetchRequest
 
 from reliamq_kafka.wire.private.coordinator import coordinator_connection
-from reliamq_kafka.wire.private.fetching import FetchBuffer, FetchedPartition
+from reliamq_kafka.wire.private.fetching import FetchBuffer, FetchedPartition, wake_after_requests
 
 __all__ = ["Consumer", "CoordinatorReconnected"]
 
@@ -68,6 +68,7 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
         self.__send_unchanged = self._client.send
         self._client.send = self.__send
         self._fetcher._records = self.buffer
+        wake_after_requests(self)
         if isinstance(self._coordinator, GroupCoordinator):
             self._coordinator._do_commit_offsets = partial(self.__attempt_commit, self._coordinator._do_commit_offsets)
 

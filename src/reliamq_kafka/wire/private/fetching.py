@@ -17,6 +17,7 @@ __all__ = [
     "check_fetching",
     "known_positions",
     "observe_offset_resets",
+    "wake_after_requests",
 ]
 
 
@@ -72,6 +73,20 @@ def observe_offset_resets(consumer: AIOKafkaConsumer, on_reset: Callable[[int, i
         return needs_wakeup
 
     consumer._fetcher._update_fetch_positions = update_and_report
+
+
+def wake_after_requests(consumer: AIOKafkaConsumer) -> None:
+    """Wake the fetch task of a started consumer whenever a broker becomes free for its next request."""
+    # If a request ends while a poll or a seek wakes that task, aiokafka still counts the broker as busy. It then sends
+    # the next fetch only when its timer expires.
+    fetching = consumer._fetcher
+
+    class BusyBrokers(set[int]):
+        def discard(self, broker: object) -> None:
+            super().discard(broker)
+            fetching._notify(fetching._wait_consume_future)
+
+    fetching._in_flight = BusyBrokers(fetching._in_flight)
 
 
 def check_fetching(consumer: AIOKafkaConsumer) -> None:
