@@ -93,11 +93,11 @@ async def map_in_chunks(function: Callable[[Item], Awaitable[T]], items: Sequenc
     return results
 
 
-async def run_concurrently(work: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run coroutines as tasks. The first error ends the others, and is raised without an exception group around it."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in work]
+async def run_concurrently(work: Iterable[Awaitable[T]]) -> list[T]:
+    """Return the results in order. The first error ends the other tasks, and is raised without an exception group."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
-        await asyncio.gather(*tasks)
+        return await asyncio.gather(*tasks)
     except BaseException:
         await run_shielded(end_tasks(tasks))
         raise

@@ -340,14 +340,14 @@ class Admin:
     async def read_page(self, log: Log, offset: int, max_bytes: int) -> Page:
         """Like `peek` on the `only_log` of a topic, but follow a change of its leader and verify the checksums."""
         with suppress(KafkaError, OSError):  # a lasting error is raised after the lookup
-            return await self._read_page(log, offset, max_bytes)
+            return await self._combined(self._read_page, (), log, offset, max_bytes)
         return await self._look_up_and_read_page(log.topic, offset, max_bytes)
 
     @_with_retries
     async def _look_up_and_read_page(self, topic: str, offset: int, max_bytes: int) -> Page:
-        return await self._read_page(await self.only_log(topic), offset, max_bytes)
+        return await self._read_page((), await self.only_log(topic), offset, max_bytes)
 
-    async def _read_page(self, log: Log, offset: int, max_bytes: int) -> Page:
+    async def _read_page(self, _: object, log: Log, offset: int, max_bytes: int) -> Page:
         if offset < log.first:
             return (), log.first
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
+from typing import TypeVar, cast
 
-from reliamq.runtime.tasks import end_tasks
+from reliamq.runtime.tasks import run_concurrently
 
 __all__ = ["MAX_CONCURRENCY", "MAX_READS", "both", "map_concurrently"]
 
@@ -28,17 +28,9 @@ async def map_concurrently(
         async with slots:
             return await function(item)
 
-    tasks = [asyncio.create_task(call(item), name="Kafka request") for item in items]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        await end_tasks({task for task in tasks if not task.done()})
+    return await run_concurrently(map(call, items))
 
 
 async def both(first: Awaitable[Result], second: Awaitable[Other]) -> tuple[Result, Other]:
     """Return both results. The first exception cancels the other call and is raised."""
-    tasks = asyncio.ensure_future(first), asyncio.ensure_future(second)
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        await end_tasks({task for task in tasks if not task.done()})
+    return cast("tuple[Result, Other]", tuple(await run_concurrently([first, second])))
