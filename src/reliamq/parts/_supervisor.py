@@ -114,11 +114,14 @@ class PartitionSupervisor(Presence, Generic[P]):
             await asyncio.sleep(min(left, REVOCATION_CHECK_SECONDS))
             left -= REVOCATION_CHECK_SECONDS
 
-    async def _release_partitions(self) -> None:
-        """Release all partitions. After a timeout or a cancellation, their tasks are cancelled."""
+    def _retire_partitions(self) -> None:
+        """Start releasing all partitions. Each is kept until its handlers have finished."""
         for partition in self.partitions.values():
             partition.retire()
 
+    async def _release_partitions(self) -> None:
+        """Release all partitions. After a timeout or a cancellation, their tasks are cancelled."""
+        self._retire_partitions()
         if tasks := list(self._tasks.values()):
             try:
                 await asyncio.wait(tasks, timeout=RELEASE_TIMEOUT_SECONDS)

@@ -182,8 +182,7 @@ class Membership(PartitionSupervisor[Partition]):
 
     async def _drain(self, member_list: MemberList) -> None:
         """Leave the group, and keep each partition until its handlers have finished."""
-        for partition in self.partitions.values():
-            partition.retire()
+        self._retire_partitions()
         await member_list.announce_leaving()
 
         while not self.is_idle():
@@ -192,8 +191,7 @@ class Membership(PartitionSupervisor[Partition]):
 
     async def _leave(self, member_list: MemberList, *, has_failed: bool) -> None:
         """Release all partitions, while their next owners get ready."""
-        for partition in self.partitions.values():
-            partition.retire()
+        self._retire_partitions()
 
         try:
             if not has_failed:  # after a failure it reconnects, and keeps its partitions

@@ -185,8 +185,7 @@ class Membership(PartitionSupervisor[StreamPartition]):
 
     async def _drain(self, servers: Servers) -> None:
         """Leave the group, and keep the lease of each partition until its handlers have finished."""
-        for partition in self.partitions.values():
-            partition.retire()
+        self._retire_partitions()
         await self._remove_member(servers)
 
         while not self.is_idle():
