@@ -9,22 +9,23 @@ together, and share both waits. A topic that the management API shows to be inta
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 from pamqp.commands import Exchange
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import Durability, Finding, Severity, TopicSpec, return_topic
 from reliamq_rabbitmq.audit.audit import AuditResult, audit
 from reliamq_rabbitmq.audit.external import check_type
-from reliamq_rabbitmq.audit.inventory import find_intact_topics
+from reliamq_rabbitmq.audit.inventory import Inventory, take_inventory
 from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
-from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, read_facts, write_facts
+from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, peek_facts, read_facts, write_facts
 from reliamq_rabbitmq.catalog.group_declaration import bind_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes, wait_for_queue_registration
@@ -51,6 +52,8 @@ __all__ = ["RabbitmqStorage", "open_storage"]
 
 UNUSED_KEY = "reliamq-asks"
 """The key of a binding that never exists."""
+PERMISSION_CHANNELS = 4
+"""Each permission check is a write to the metadata store, and a channel waits for one write at a time."""
 
 
 @dataclass(slots=True)
@@ -60,7 +63,6 @@ class _Progress:
     Attributes:
         facts: The topic's record, unless the topic is external.
         partitions: The number of partitions of each group that this user may see. 0 for a new external group.
-        is_intact: Whether all its exchanges, queues and bindings were found as declared.
         unbound: The groups whose queues this user has declared, and has to bind.
         has_new_queues: Whether this process or another may have just created a queue.
         mismatch: Set if a queue or exchange has other arguments, which ends the topic's declaration.
@@ -69,7 +71,6 @@ class _Progress:
     spec: TopicSpec
     facts: TopicFacts | None = None
     partitions: dict[str, int] = field(default_factory=dict)
-    is_intact: bool = False
     unbound: list[str] = field(default_factory=list)
     has_new_queues: bool = False
     has_new_groups: bool = False
@@ -84,6 +85,7 @@ class RabbitmqStorage:
         self._settings = settings
         self._declarations = declarations
         self._management: ManagementClient | ManagementError | None = None
+        self._inventory: Inventory | None = None  # of the last declaration, until an audit has used it
         self._stack = AsyncExitStack()
 
     async def aclose(self) -> None:
@@ -100,12 +102,23 @@ class RabbitmqStorage:
         """
         check_external_options(topics)
         check_specs(topics)
-        intact = await self._find_intact(topics)
-        progress = [
-            _Progress(spec, partitions=dict(intact.get(spec.name, {})), is_intact=spec.name in intact)
-            for spec in topics
-        ]
+        self._inventory = None
+        inventory = await self._take_inventory(topics)
+        intact = {} if inventory is None else inventory.intact
+        progress = [_Progress(spec, partitions=dict(intact.get(spec.name, {}))) for spec in topics]
 
+        if unchanged := [topic for topic in progress if topic.spec.name in intact]:
+            await gather_all([self._run_phase(self._confirm_facts, unchanged), self._check_permissions(unchanged)])
+        if changed := [topic for topic in progress if topic.spec.name not in intact]:
+            await self._declare_in_phases(changed)
+        else:
+            self._inventory = inventory
+
+        for topic in progress:
+            self._remember(topic)
+        return [finding for topic in progress for finding in self._findings_of(topic)]
+
+    async def _declare_in_phases(self, progress: Sequence[_Progress]) -> None:
         await self._run_phase(self._declare_queues, progress)
         if any(topic.has_new_queues for topic in progress):
             await wait_for_queue_registration()
@@ -116,12 +129,7 @@ class RabbitmqStorage:
 
         own = [topic for topic in progress if topic.facts is not None and topic.mismatch is None]
         await self._run_phase(self._mark_complete, own)
-        if not await self._may_publish([topic.spec.name for topic in own]):
-            await self._run_phase(self._check_permissions, own)
-
-        for topic in progress:
-            self._remember(topic)
-        return [finding for topic in progress for finding in self._findings_of(topic)]
+        await self._check_permissions(own)
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Report the broker's unsafe settings; see `reliamq.spi.Storage.audit`."""
@@ -129,8 +137,10 @@ class RabbitmqStorage:
 
     async def _audit(self, topics: Sequence[TopicSpec]) -> AuditResult:
         check_specs(topics)
+        snapshot = None if self._inventory is None else self._inventory.snapshot_for(topics)
+        self._inventory = None
         with translate_errors(self._settings, "auditing", at_startup=True):
-            result = await audit(self._connection, self._settings, await self._get_management(), topics)
+            result = await audit(self._connection, self._settings, await self._get_management(), topics, snapshot)
 
         if self._declarations is not None:
             self._declarations.note_audit(result.about_nodes)
@@ -142,14 +152,15 @@ class RabbitmqStorage:
             self._management = await self._stack.enter_async_context(open_management(self._settings))
         return self._management
 
-    async def _find_intact(self, topics: Sequence[TopicSpec]) -> Mapping[str, Mapping[str, int]]:
+    async def _take_inventory(self, topics: Sequence[TopicSpec]) -> Inventory | None:
+        topics = [spec for spec in topics if spec.foreign is None]
         if self._declarations is not None:
             topics = [spec for spec in topics if not self._declarations.is_lost(spec.name)]
 
         with translate_errors(self._settings, "reading the topology", at_startup=True):
             if not topics or isinstance(management := await self._get_management(), ManagementError):
-                return {}
-            return await find_intact_topics(self._connection, self._settings, management, topics)
+                return None
+            return await take_inventory(self._connection, self._settings, management, topics)
 
     async def _run_phase(self, phase: Callable[[_Progress], Awaitable[None]], topics: Sequence[_Progress]) -> None:
         async def run(topic: _Progress) -> None:
@@ -165,16 +176,20 @@ class RabbitmqStorage:
         remaining = [topic for topic in topics if topic.mismatch is None]
         await map_concurrently(self._connection, run, random.sample(remaining, len(remaining)))
 
+    async def _confirm_facts(self, topic: _Progress) -> None:
+        """Read the record of an intact topic, and write it only if necessary."""
+        spec = topic.spec
+        groups = topic.partitions.keys()
+        partitions = spec.partitions or 0
+
+        topic.facts = await peek_facts(self._connection, self._settings, spec.name)
+        if topic.facts is None or not topic.facts.covers(groups, partitions):
+            topic.facts = await write_facts(
+                self._connection, self._settings, spec.name, spec.max_message_bytes, groups, partitions, complete=groups
+            )
+
     async def _declare_queues(self, topic: _Progress) -> None:
         spec = topic.spec
-        if topic.is_intact:
-            groups = topic.partitions.keys()
-            limit = spec.max_message_bytes
-            topic.facts = await write_facts(
-                self._connection, self._settings, spec.name, limit, groups, spec.partitions or 0, complete=groups
-            )
-            return
-
         await self._check_cluster_after_loss(spec)
         if spec.foreign is None:
             topic.facts = await self._declare_topic(spec)
@@ -297,8 +312,14 @@ class RabbitmqStorage:
         facts = await read_facts(self._connection, self._settings, topic)
         return facts is not None and group in facts.groups - facts.incomplete
 
+    async def _check_permissions(self, topics: Sequence[_Progress]) -> None:
+        names = [topic.spec.name for topic in topics]
+        batches = [names[start::PERMISSION_CHANNELS] for start in range(min(PERMISSION_CHANNELS, len(names)))]
+        if not all(await map_concurrently(self._connection, self._may_publish, batches)):
+            await self._run_phase(self._require_access, topics)
+
     async def _may_publish(self, topics: Sequence[str]) -> bool:
-        """Return True if one round trip shows that this user may publish to all topics; see `_check_permissions`."""
+        """Return True if one round trip shows that this user may publish to all topics; see `_require_access`."""
         requests = [Exchange.Unbind(destination=topic, source=topic, routing_key=UNUSED_KEY) for topic in topics]
         with translate_errors(self._settings, "checking permissions", at_startup=True):
             try:
@@ -308,7 +329,7 @@ class RabbitmqStorage:
                 return False
         return True
 
-    async def _check_permissions(self, topic: _Progress) -> None:
+    async def _require_access(self, topic: _Progress) -> None:
         """Raise ChannelAccessRefused if this user may neither publish to the topic nor consume for any of its groups.
 
         Neither test request changes anything. Removing a binding that does not exist needs write permission on the

@@ -57,12 +57,14 @@ async def audit(
     settings: RabbitmqSettings,
     management: ManagementClient | ManagementError,
     topics: Sequence[TopicSpec],
+    snapshot: TopologySnapshot | None = None,
 ) -> AuditResult:
     """Return the findings about the cluster, this client, and these topics with their groups.
 
-    The client's errors (`wire.connection.CLIENT_ERRORS`) pass through.
+    The topology is listed unless the caller has just done so, and passes it as `snapshot`. The client's errors
+    (`wire.connection.CLIENT_ERRORS`) pass through.
     """
-    return await _AuditRun(connection, settings, management).run(topics)
+    return await _AuditRun(connection, settings, management).run(topics, snapshot)
 
 
 class _AuditRun:
@@ -75,12 +77,12 @@ class _AuditRun:
         self._unseen: dict[str, ManagementError] = {}
         self._existing: Collection[str] = ()  # topics that need no lookup of their own
 
-    async def run(self, topics: Sequence[TopicSpec]) -> AuditResult:
+    async def run(self, topics: Sequence[TopicSpec], snapshot: TopologySnapshot | None) -> AuditResult:
         """Run all checks, and return the findings without duplicates."""
         nodes = await self._fetch(ManagementClient.nodes, rules.NODES)
         policies = await self._fetch(ManagementClient.policies, "policies")
         checker = Checker(self._settings, version_of(self._connection), nodes, policies or ())
-        snapshot = await self._fetch_topology(topics)
+        snapshot = snapshot or await self._fetch_topology(topics)
 
         durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
         common = checker.start_audit(durability, f"^{SHARED_QUEUE_PREFIX}")
@@ -139,13 +141,7 @@ class _AuditRun:
             return None
 
         bindings = await self._fetch(ManagementClient.bindings, "exchanges and their bindings")
-        if bindings is None:
-            return None
-
-        routes: dict[str, set[tuple[str, str]]] = {}
-        for binding in bindings:
-            routes.setdefault(binding.source, set()).add((binding.destination, binding.routing_key))
-        return TopologySnapshot(exchanges, queues, routes)
+        return None if bindings is None else TopologySnapshot.of(exchanges, queues, bindings)
 
     # --- the topics ------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from itertools import count
@@ -17,68 +18,73 @@ from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 from pamqp.commands import Exchange, Queue
 
 from reliamq.spi import TopicSpec
+from reliamq_rabbitmq.audit.checker import SHARED_QUEUE_PREFIX
 from reliamq_rabbitmq.audit.management import Binding, ManagementClient, ManagementError, Resource
 from reliamq_rabbitmq.audit.rules import AS_DECLARED
-from reliamq_rabbitmq.audit.values import describe_arguments
+from reliamq_rabbitmq.audit.values import TopologySnapshot, describe_arguments
 from reliamq_rabbitmq.catalog import definitions, names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel
 
-__all__ = ["find_intact_topics"]
+__all__ = ["Inventory", "take_inventory"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 CATCH_UP_DELAYS = (0.0, 0.05, 0.1, 0.2, 0.4)
 """The seconds before each lookup of a new queue, of which the API's node may learn later than the connected one."""
+FRESH_SECONDS = 2.0
+"""An audit that follows the declaration within this time uses the same listing."""
 
 
-async def find_intact_topics(
+async def take_inventory(
     connection: Connection, settings: RabbitmqSettings, management: ManagementClient, specs: Sequence[TopicSpec]
-) -> Mapping[str, Mapping[str, int]]:
-    """Return the topics that have all their exchanges, queues and bindings, with each group's number of partitions.
-
-    A topic is left out if it is external, or if its state is unknown. The client's errors pass through.
-    """
-    specs = [spec for spec in specs if spec.foreign is None]
+) -> Inventory | None:
+    """List the topology of these topics, or return None if it is unknown. The client's errors pass through."""
     topics = [spec.name for spec in specs]
     try:
-        if not specs or not await _is_current(connection, settings, management):
-            return {}
+        if (queues := await _list_current_queues(connection, settings, management, topics)) is None:
+            return None
 
         exchanges = await management.exchanges([*topics, names.DELAYS])
-        queues = await management.queues([f"{topic}/" for topic in topics])
-        inventory = _Inventory(exchanges, queues, await management.bindings(), settings.replicas)
+        return Inventory(specs, exchanges, queues, await management.bindings(), settings.replicas)
     except (ManagementError, ChannelAccessRefused, ChannelPreconditionFailed) as error:
-        logger.debug("cannot compare the topology with the management API, so it is declared again: %s", error)
-        return {}
-
-    found = {spec.name: inventory.partitions_if_intact(spec) for spec in specs}
-    return {topic: partitions for topic, partitions in found.items() if partitions is not None}
+        logger.info("cannot compare the topology with the management API, so it is declared again: %s", error)
+        return None
 
 
-async def _is_current(connection: Connection, settings: RabbitmqSettings, management: ManagementClient) -> bool:
-    """Return whether the API shows a queue that is created now.
+async def _list_current_queues(
+    connection: Connection, settings: RabbitmqSettings, management: ManagementClient, topics: Sequence[str]
+) -> Mapping[str, Resource] | None:
+    """Return the topics' and the shared queues, or None if the API does not show a queue that is created now.
 
-    Otherwise, its node is cut off or belongs to another cluster, and may list a binding that does not exist here.
+    In that case, its node is cut off or belongs to another cluster, and may list a binding that does not exist here.
     """
-    name = f"reliamq.marker-{uuid.uuid4()}"
+    name = f"{SHARED_QUEUE_PREFIX}marker-{uuid.uuid4()}"
     async with temporary_channel(connection, settings) as channel:
         await await_reply(channel.queue_declare(name, exclusive=True), settings.request_timeout_seconds)
         try:
             for delay in CATCH_UP_DELAYS:
                 await asyncio.sleep(delay)
-                if await management.queues([name]):
-                    return True
-            return False
+                queues = await management.queues([SHARED_QUEUE_PREFIX, *(f"{topic}/" for topic in topics)])
+                if name in queues:
+                    return queues
+
+            logger.info("the management API lags behind the cluster, so the topology is declared again")
+            return None
         finally:
             await await_reply(channel.queue_delete(name), settings.request_timeout_seconds)
 
 
-class _Inventory:
-    """Compares the definitions of topics with what the management API has listed."""
+class Inventory:
+    """Compares the definitions of topics with what the management API has listed.
+
+    Attributes:
+        intact: The topics that have all their exchanges, queues and bindings, with each group's number of partitions.
+    """
 
     def __init__(
         self,
+        specs: Sequence[TopicSpec],
         exchanges: Mapping[str, Resource],
         queues: Mapping[str, Resource],
         bindings: Sequence[Binding],
@@ -91,7 +97,17 @@ class _Inventory:
         for binding in bindings:
             self._bindings.setdefault((binding.source, binding.destination), []).append(binding)
 
-    def partitions_if_intact(self, spec: TopicSpec) -> Mapping[str, int] | None:
+        found = {spec.name: self._partitions_if_intact(spec) for spec in specs}
+        self.intact = {topic: partitions for topic, partitions in found.items() if partitions is not None}
+        self._snapshot = TopologySnapshot.of(exchanges, queues, bindings)
+        self._listed_at = time.monotonic()
+
+    def snapshot_for(self, specs: Sequence[TopicSpec]) -> TopologySnapshot | None:
+        """Return the listing if it is fresh, and covers these topics."""
+        is_fresh = time.monotonic() - self._listed_at < FRESH_SECONDS
+        return self._snapshot if is_fresh and all(spec.name in self.intact for spec in specs) else None
+
+    def _partitions_if_intact(self, spec: TopicSpec) -> Mapping[str, int] | None:
         """Return each group's number of partitions, or None if anything is missing or different."""
         topic = spec.name
         if not self._has(definitions.topic_exchange(topic)) or not self._has_queue(names.facts_queue(topic)):

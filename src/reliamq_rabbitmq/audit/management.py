@@ -146,7 +146,7 @@ class ManagementClient:
     async def check_access(self) -> ManagementClient | ManagementError:
         """Return this client if the API responds and accepts the credentials, or else the error."""
         try:
-            await self._get("overview")
+            await self._get("whoami")  # unlike `overview`, it asks no other node
         except ManagementError as error:
             return error
         return self

@@ -8,7 +8,7 @@ from typing import Any
 
 from reliamq.parts.rules import names_of
 from reliamq.spi import Foreign
-from reliamq_rabbitmq.audit.management import Node, OperatorPolicy, Policy, Resource
+from reliamq_rabbitmq.audit.management import Binding, Node, OperatorPolicy, Policy, Resource
 from reliamq_rabbitmq.audit.rules import (
     AS_DECLARED,
     DROPPING,
@@ -43,6 +43,16 @@ class TopologySnapshot:
     exchanges: Mapping[str, Resource]
     queues: Mapping[str, Resource]
     bindings: Mapping[str, AbstractSet[tuple[str, str]]]
+
+    @classmethod
+    def of(
+        cls, exchanges: Mapping[str, Resource], queues: Mapping[str, Resource], bindings: Iterable[Binding]
+    ) -> TopologySnapshot:
+        """Return the snapshot for the management API's listings."""
+        routes: dict[str, set[tuple[str, str]]] = {}
+        for binding in bindings:
+            routes.setdefault(binding.source, set()).add((binding.destination, binding.routing_key))
+        return cls(exchanges, queues, routes)
 
     def destinations_of(self, exchange: str) -> set[str]:
         """Return the names of the queues and exchanges that are bound to an exchange."""

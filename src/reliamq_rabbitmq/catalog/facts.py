@@ -7,6 +7,7 @@ deletion has to work while a resource alarm blocks publishing.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
@@ -14,6 +15,7 @@ from dataclasses import asdict, dataclass
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import facts_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -22,7 +24,11 @@ from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 
-__all__ = ["TopicFacts", "lock_topic", "merge_records", "read_facts", "write_facts"]
+__all__ = ["TopicFacts", "lock_topic", "merge_records", "peek_facts", "read_facts", "write_facts"]
+
+PEEK_SECONDS = 1.0
+MAX_DELIVERIES = 15
+"""A record is rewritten after this many reads: up to RabbitMQ 4.2, a queue cannot truncate its log past it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +44,33 @@ class TopicFacts:
     groups: frozenset[str] = frozenset()
     partitions: int = 0
     incomplete: frozenset[str] = frozenset()
+
+    def covers(self, groups: Collection[str], partitions: int) -> bool:
+        """Return whether declaring these groups and this partition count would change nothing in the record."""
+        return (self.groups - self.incomplete).issuperset(groups) and partitions <= self.partitions
+
+
+async def peek_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
+    """Read a topic's record without publishing, which costs the broker a third of `read_facts`.
+
+    After an interrupted write, the result may lack that write's additions.
+
+    Returns:
+        None if no record arrives quickly, or if it is due to be rewritten with `write_facts`.
+    """
+    records: list[Received] = []
+    has_arrived = asyncio.Event()
+
+    def add(record: Received) -> None:
+        records.append(record)
+        has_arrived.set()
+
+    async with open_journal(connection, settings, facts_queue(topic), add):
+        await wait_for_event(has_arrived, PEEK_SECONDS)
+
+    if any(record.headers.get("x-delivery-count", 0) >= MAX_DELIVERIES for record in records):
+        return None
+    return merge_records(records)
 
 
 async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
@@ -71,7 +104,7 @@ async def write_facts(
         facts = TopicFacts(old.max_message_bytes, old.groups.union(groups), max(old.partitions, partitions), incomplete)
         old_tags = [record.tag for record in records]
 
-        # Always rewrite the record: up to RabbitMQ 4.2, a queue cannot truncate its log past its oldest message
+        # Also if it is unchanged; see `MAX_DELIVERIES`
         body = json.dumps({**asdict(facts), "groups": sorted(facts.groups), "incomplete": sorted(incomplete)})
         await journal.append(body.encode(), settings.request_timeout_seconds)
         await journal.remove(old_tags)

@@ -541,7 +541,7 @@ async def test_invalid_management_replies_are_reported(
     }
     for response, text in responses.items():
         with management(
-            rabbitmq, lambda path, reply, response=response: response if path != "overview" else reply
+            rabbitmq, lambda path, reply, response=response: response if path != "whoami" else reply
         ) as address:
             found = unseen(await audit(with_management(settings, address), TopicSpec(topic, GROUPS)))
         assert found.keys() >= SUBJECTS

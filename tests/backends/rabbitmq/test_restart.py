@@ -9,14 +9,19 @@ from urllib.parse import quote
 
 import pytest
 
-from reliamq.spi import Durability, GroupSpec, TopicSpec
+from reliamq.spi import Durability, GroupSpec, Severity, TopicSpec
+from reliamq_rabbitmq.catalog import facts
+from reliamq_rabbitmq.catalog.names import facts_queue
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.storage import PERMISSION_CHANNELS, open_storage
 from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.connection import open_connection
+from reliamq_rabbitmq.wire.journal import Journal
 from tests.backends.rabbitmq.conftest import settings_for
 from tests.backends.rabbitmq.management_proxy import management
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
@@ -79,8 +84,54 @@ async def test_a_restart_declares_nothing_and_reads_the_topology_of_all_topics_t
 
     assert not requests.keys() & {"Exchange.Declare", "Exchange.Bind", "Queue.Bind"}
     assert requests["Queue.Declare"] == 1  # the temporary marker
-    assert requests["Channel.Open"] <= len(SPECS) + 3
-    assert (requests["exchanges"], requests["bindings"]) == (2, 2)  # for the declaration, and for the audit
+    assert requests["Channel.Open"] <= len(SPECS) + PERMISSION_CHANNELS + 2
+    assert (requests["exchanges"], requests["bindings"]) == (1, 1)  # the audit uses the declaration's listing
+
+
+async def test_a_second_audit_lists_the_topology_again(rabbitmq: RabbitmqCluster, settings: RabbitmqSettings) -> None:
+    await start(settings, ORDERS)
+    async with open_storage(settings) as storage:
+        await storage.declare(ORDERS)
+        before = await storage.audit(ORDERS)
+        delete(rabbitmq, next(path for path in topology_of(rabbitmq) if "/e/orders/e/g%40orders/" in path))
+        after = await storage.audit(ORDERS)
+
+    assert Severity.LOSES in {finding.severity for finding in set(after) - set(before)}
+
+
+async def test_restarts_rewrite_a_topics_record_only_now_and_then(
+    settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start(settings, ORDERS)
+    writes = []
+    append = Journal.append
+
+    async def count_write(journal: Journal, body: bytes, seconds: float) -> None:
+        writes.append(body)
+        await append(journal, body, seconds)
+
+    monkeypatch.setattr(Journal, "append", count_write)
+    monkeypatch.setattr(facts, "MAX_DELIVERIES", 3)
+    monkeypatch.setattr(facts, "PEEK_SECONDS", TIMEOUT_SECONDS)
+    for _ in range(4):
+        await start(settings, ORDERS)
+
+    assert len(writes) == 1
+
+
+async def test_a_restart_restores_a_purged_record(rabbitmq: RabbitmqCluster, settings: RabbitmqSettings) -> None:
+    """Importing the definitions into a new cluster also leaves the queue empty."""
+    await start(settings, ORDERS)
+    path = f"queues/{rabbitmq.virtual_host}/{quote(facts_queue('orders'), safe='')}/contents"
+
+    async with open_connection(settings, "test") as connection:
+        record = await facts.read_facts(connection, settings, "orders")
+        while await facts.read_facts(connection, settings, "orders"):  # a purge skips a record that is being read
+            rabbitmq.call(path, "DELETE")
+
+        await start(settings, ORDERS)
+
+        assert await facts.read_facts(connection, settings, "orders") == record
 
 
 @pytest.mark.full
@@ -105,18 +156,14 @@ async def test_a_binding_is_restored_although_an_outdated_management_api_lists_i
     first_replies: dict[str, Any] = {}
 
     def repeat_first_reply(path: str, reply: Any) -> Any:
-        if is_outdated and "marker" in path:
-            return {"items": [], "page_count": 0}
         return first_replies.setdefault(path, reply)
 
     await start(settings_for(rabbitmq), ORDERS)
     complete = topology_of(rabbitmq)
     with management(rabbitmq, repeat_first_reply) as address:
         settings = settings_for(rabbitmq, management_url=address)
-        is_outdated = False
         await start(settings, ORDERS)
 
-        is_outdated = True
         delete(rabbitmq, next(path for path in complete if "/e/orders/e/g%40orders/" in path))
         await start(settings, ORDERS)
 
