@@ -8,8 +8,9 @@ import pytest
 
 from reliamq import idempotency
 from reliamq.database import open_engine
-from reliamq.durability.checkpoints.monitor import IDLE_READ_SECONDS, CheckpointMonitor
+from reliamq.durability.checkpoints.monitor import IDLE_READ_SECONDS, JOINING_SECONDS, CheckpointMonitor
 from reliamq.durability.reporting import DatabaseLossReporter
+from reliamq.runtime.waits import Reason
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.telemetry.health import ComponentHealth
@@ -47,12 +48,45 @@ async def database(tmp_path):
         yield DatabaseCheckpoints(engine, DEFAULT_TABLES)
 
 
+def monitoring(broker, database, health):
+    return CheckpointMonitor(broker, {GROUP: health}, database, [GROUP], DatabaseLossReporter()).running()
+
+
 @asynccontextmanager
 async def worker(broker, database):
     health = ComponentHealth("books")
-    async with CheckpointMonitor(broker, {GROUP: health}, database, [GROUP], DatabaseLossReporter()).running():
+    health.waits.remove(Reason.CONNECTING)
+    async with monitoring(broker, database, health):
         await anyio.sleep(2)
         yield health
+
+
+async def test_the_first_checkpoint_of_a_group_is_written_at_once(database):
+    broker = Broker()
+    async with monitoring(broker, database, ComponentHealth("books")):
+        await anyio.sleep(JOINING_SECONDS / 4)
+
+        assert broker.value
+
+
+@pytest.mark.parametrize("event", ["joined", "handled", "timeout"])
+async def test_a_restarted_worker_joins_its_groups_first_and_then_reports_a_loss(database, caplog, event):
+    async with worker(Broker(), database):
+        pass
+
+    wiped = Broker()
+    health = ComponentHealth("books")
+    async with monitoring(wiped, database, health):
+        await anyio.sleep(JOINING_SECONDS / 4)
+        assert not wiped.requests
+
+        if event == "joined":
+            health.waits.remove(Reason.CONNECTING)
+        elif event == "handled":
+            health.made_progress()
+        await anyio.sleep(JOINING_SECONDS if event == "timeout" else JOINING_SECONDS / 4)
+
+        assert len(loss_reports(caplog)) == 1
 
 
 async def test_idle_workers_write_one_checkpoint_a_minute_together(database):

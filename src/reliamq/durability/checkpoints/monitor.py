@@ -11,6 +11,8 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+import anyio
+
 from reliamq.brokers.first_contact import require_checked
 from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
 from reliamq.durability.reporting import DatabaseLossReporter, DetectorFailures
@@ -19,7 +21,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
-from reliamq.runtime.waits import Effect
+from reliamq.runtime.waits import Effect, Reason
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.stores.lock_table.checkpoint_state import DatabaseState
 from reliamq.telemetry.health import ComponentHealth
@@ -41,6 +43,8 @@ IDLE_READ_SECONDS = 15.0
 IDLE_WRITE_SECONDS = 60.0
 POLL_SECONDS = 0.2
 SHUTDOWN_SECONDS = 2.0
+JOINING_SECONDS = 2.0
+JOINING = (Reason.CONNECTING, Reason.NOT_IN_GROUP)
 
 KEEP_ON_BROKER = "keep checkpoints on the broker"
 KEEP_IN_DATABASE = "keep checkpoints in the database"
@@ -129,6 +133,7 @@ class CheckpointMonitor:
             try:
                 await require_checked(self._backend)
                 async with self._backend.checkpoints() as self._broker:
+                    await self._wait_for_consumers()
                     previous = 0.0  # one slow check may be a startup or a failover
                     while True:
                         started = time.monotonic()
@@ -151,6 +156,24 @@ class CheckpointMonitor:
                 self._read_all_at = -inf
 
             await asyncio.sleep(backoff.longer())
+
+    async def _wait_for_consumers(self) -> None:
+        """Let a restarted worker join its groups first. Its earlier checkpoints still reveal a loss afterwards."""
+        if self._has_read_broker or not self._is_joining():
+            return
+
+        await self._load()
+        if not all(self._expected.values()):
+            return
+
+        with anyio.move_on_after(JOINING_SECONDS):
+            while self._is_joining():  # noqa: ASYNC110  # the health has no events
+                await asyncio.sleep(POLL_SECONDS)
+
+    def _is_joining(self) -> bool:
+        """Return whether a consumer is not in its group yet, and none has handled a message."""
+        all_waits = [health.waits for health in self._components.values()]
+        return any(reason in waits for waits in all_waits for reason in JOINING) and not self._active_groups()
 
     async def _wait_for_activity(self, check_seconds: float) -> None:
         deadline = self._read_all_at + IDLE_READ_SECONDS
