@@ -28,7 +28,7 @@ from reliamq.spi import (
     UnknownScheme,
 )
 
-__all__ = ["InstalledBackend", "import_backend", "installed_backends", "open_backend", "open_leases"]
+__all__ = ["InstalledBackend", "installed_backends", "open_backend", "open_leases"]
 
 OUR_DISTRIBUTION = "reliamq"
 

@@ -20,7 +20,7 @@ __all__ = ["ReportCollector", "health_updates", "reporting_to"]
 
 STARTUP_TIMEOUT_SECONDS = 300.0
 """How long a starting worker may miss its reports, because an import or loading a model can block all threads."""
-READINESS_CHECKS = 10
+READINESS_CHECKS = 25
 """How often the health of a process that is not ready is checked between two reports."""
 
 
