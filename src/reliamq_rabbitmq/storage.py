@@ -25,7 +25,15 @@ from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError,
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
-from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, peek_facts, read_facts, write_facts
+from reliamq_rabbitmq.catalog.facts import (
+    TopicFacts,
+    lock_topic,
+    merge_records,
+    peek_facts,
+    read_facts,
+    wait_for_queue,
+    write_facts,
+)
 from reliamq_rabbitmq.catalog.group_declaration import bind_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes, wait_for_queue_registration
@@ -296,6 +304,7 @@ class RabbitmqStorage:
         try:
             async with open_topology(self._connection, self._settings) as topology:
                 await topology.declare_topic(spec.name)
+            await wait_for_queue(self._connection, self._settings, spec.name)
         except ChannelAccessRefused:  # an existing topic needs no configure permission
             facts = await read_facts(self._connection, self._settings, spec.name)
             if facts is None:

@@ -6,7 +6,6 @@ consumer, returns the highest record, and removes the others.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -24,14 +23,13 @@ from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
-from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, expired_marker, open_journal
+from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, expired_marker, open_journal, publish_when_running
 
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 
 T = TypeVar("T")
 TEXT = media_type("text/plain")
 NO_HEADERS = header_table(())
-RETRY_SECONDS = 0.2
 
 
 class RabbitmqCheckpoints:
@@ -74,15 +72,14 @@ class RabbitmqCheckpoints:
                 if NO_QUEUE not in str(error):
                     raise
 
-        # The broker closes the connection of a consumer whose queue another process is still creating. A confirmed
-        # record shows that the queue is running, and declares it if this node does not know it.
+        # The queue may be missing, or still starting
         await self._store(writer, expired_marker(queue))
         return await self._read_and_compact(writer, queue)
 
     async def _read_and_compact(self, writer: Channel, queue: str) -> int:
         records: list[Received] = []
         async with open_journal(writer.owner, self._settings, queue, records.append, writer) as journal:
-            await await_reply(journal.read_all(), self._settings.request_timeout_seconds)
+            await await_reply(journal.read_earlier(), self._settings.request_timeout_seconds)
 
             ordered = sorted(records, key=_value_of)
             if len(ordered) > 1:
@@ -97,15 +94,10 @@ class RabbitmqCheckpoints:
         """Publish a record. Declare its queue if that is missing, and wait for one that is starting."""
         queue = record.routing_key
         self._running_queues.discard(queue)
-        (result,) = await writer.publish([record], deadline=self._deadline())
+        result = await publish_when_running(writer, record, self._settings.request_timeout_seconds)
         if result is PublishResult.RETURNED:
             await self._declare(writer, queue)
-            (result,) = await writer.publish([record], deadline=self._deadline())
-
-        deadline = self._deadline()
-        while result is PublishResult.REFUSED and time.monotonic() < deadline:
-            await asyncio.sleep(RETRY_SECONDS)
-            (result,) = await writer.publish([record], deadline=deadline)
+            result = await publish_when_running(writer, record, self._settings.request_timeout_seconds)
 
         if result is not PublishResult.CONFIRMED:
             raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or result.value}")

@@ -21,12 +21,13 @@ from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import await_reply
-from reliamq_rabbitmq.wire.journal import Journal, open_journal
+from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel
+from reliamq_rabbitmq.wire.journal import Journal, expired_marker, open_journal, publish_when_running
 
-__all__ = ["TopicFacts", "lock_topic", "merge_records", "peek_facts", "read_facts", "write_facts"]
+__all__ = ["TopicFacts", "lock_topic", "merge_records", "peek_facts", "read_facts", "wait_for_queue", "write_facts"]
 
 PEEK_SECONDS = 1.0
+QUEUE_START_SECONDS = 3.0
 MAX_DELIVERIES = 15
 """A record is rewritten after this many reads: up to RabbitMQ 4.2, a queue cannot truncate its log past it."""
 
@@ -71,6 +72,12 @@ async def peek_facts(connection: Connection, settings: RabbitmqSettings, topic: 
     if any(record.headers.get("x-delivery-count", 0) >= MAX_DELIVERIES for record in records):
         return None
     return merge_records(records)
+
+
+async def wait_for_queue(connection: Connection, settings: RabbitmqSettings, topic: str) -> None:
+    """Wait briefly if another process is still creating the record's queue. The next read reports any failure."""
+    async with temporary_channel(connection, settings, confirms=True) as channel:
+        await publish_when_running(channel, expired_marker(facts_queue(topic)), QUEUE_START_SECONDS)
 
 
 async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:

@@ -22,7 +22,7 @@ from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.records import parse_number
 
-__all__ = ["Journal", "expired_marker", "open_journal"]
+__all__ = ["Journal", "expired_marker", "open_journal", "publish_when_running"]
 
 MARKER_HEADER = "reliamq-knock"
 MARKER_TIME_HEADER = "reliamq-knocked-at"
@@ -34,6 +34,7 @@ MARKER_EXPIRY_SECONDS = 3600.0
 """The age at which any reader removes a marker immediately, measured from the timestamp in its header."""
 MAX_RECORDS = 65_535
 """The most records that a consumer can hold, because the prefetch count of `basic.qos` is a 16-bit number."""
+RETRY_SECONDS = 0.2
 JSON = media_type("application/json")
 DEFAULT_EXCHANGE = ""
 
@@ -66,6 +67,7 @@ class Journal:
         self._obsolete_markers: list[int] = []  # delivery tags of markers to remove
         self._activity = asyncio.Event()
         self._marker_received = False
+        self._was_marker_redelivered = False
         self._unacknowledged = 0
         self.lost = asyncio.Event()
         self.contended = asyncio.Event()
@@ -81,6 +83,13 @@ class Journal:
         # The first marker proves that this reader is active. The previous reader may have written more records after
         # that marker, so a second one marks the end.
         for _ in range(2):
+            await self._round_trip_marker()
+        await self.remove_markers()
+
+    async def read_earlier(self) -> None:
+        """Like `read_all`, but may omit the records that were confirmed after this call began."""
+        await self._round_trip_marker()
+        if self._was_marker_redelivered:  # another reader may have replaced a record with one after the marker
             await self._round_trip_marker()
         await self.remove_markers()
 
@@ -176,6 +185,7 @@ class Journal:
             self._on_record(received)
         elif marker == self._marker:
             self._marker_received = True
+            self._was_marker_redelivered = received.redelivered
             self._obsolete_markers.append(received.tag)
         elif time.time() - parse_number(received.headers.get(MARKER_TIME_HEADER)) > MARKER_EXPIRY_SECONDS:
             self._obsolete_markers.append(received.tag)
@@ -198,6 +208,20 @@ def expired_marker(queue: str) -> Outgoing:
     """Return an expired marker, which any reader of the queue removes immediately."""
     headers = header_table([(MARKER_HEADER, "probe"), (MARKER_TIME_HEADER, "0")])
     return Outgoing(DEFAULT_EXCHANGE, queue, JSON, headers, b"")
+
+
+async def publish_when_running(writer: Channel, record: Outgoing, seconds: float) -> PublishResult:
+    """Publish a record, and repeat that for up to `seconds` while its queue is starting.
+
+    The broker closes the connection of a consumer whose queue another process is still creating. A confirmed record
+    shows that the queue is running.
+    """
+    deadline = time.monotonic() + seconds
+    (result,) = await writer.publish([record], deadline=deadline)
+    while result is PublishResult.REFUSED and time.monotonic() < deadline:
+        await asyncio.sleep(RETRY_SECONDS)
+        (result,) = await writer.publish([record], deadline=deadline)
+    return result
 
 
 @asynccontextmanager

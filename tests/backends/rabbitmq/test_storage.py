@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 import uuid
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aio_pika
 import anyio
 import pytest
 
+from reliamq.runtime.tasks import run_concurrently
 from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, NotPermitted, Rejection, Severity, TopicSpec
 from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue, quorum_arguments
 from reliamq_rabbitmq.catalog.propagation import BINDING_PROPAGATION_SECONDS
@@ -20,7 +23,7 @@ from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.storage import RabbitmqStorage, open_storage
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import (
@@ -94,6 +97,25 @@ async def test_concurrent_declarations_create_one_topic_without_duplicate_routes
     assert len(set(sizes)) == 1, "the declarations saw different limits"
     assert len(sizes) == 5
     assert len(await drain(settings, topic, 1)) == 1
+
+
+@pytest.mark.full
+async def test_processes_that_start_together_declare_new_topics_without_an_error(
+    settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ closes a connection that consumes from a queue while another process is still creating it."""
+    monkeypatch.setattr(RabbitmqStorage, "_take_inventory", AsyncMock(return_value=None))  # it would spread the starts
+    delays = (0, 0.005, 0.01, 0.02, 0.04)
+    barrier = asyncio.Barrier(len(delays))
+
+    async def declare_topics(delay: float) -> None:
+        async with open_storage(settings) as storage:
+            for number in range(10):
+                await barrier.wait()
+                await asyncio.sleep(delay)
+                assert not await storage.declare([spec(f"new-{number}")])
+
+    await run_concurrently(map(declare_topics, delays))
 
 
 @pytest.mark.full
