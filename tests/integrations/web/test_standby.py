@@ -4,6 +4,7 @@ import signal
 import sys
 import uuid
 from contextlib import AsyncExitStack
+from unittest.mock import AsyncMock
 
 import anyio
 import psycopg
@@ -75,6 +76,78 @@ async def test_a_third_relay_is_ready_on_standby_until_another_stops(postgresql_
             await eventually(lambda: third.is_active)
 
     await wait_for_count(url, SESSIONS, 0)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.full)])
+async def test_relays_that_stop_together_keep_sending_until_a_successor_is_active(
+    postgresql_url, broker, monkeypatch, caplog, driver
+):
+    """C17"""
+    for limit in ("HANDOVER_ROUNDS", "CLAIM_ROUNDS", "TIMEOUT_SECONDS"):
+        monkeypatch.setattr(f"reliamq.outbox.standby.election.{limit}", 1000)
+    url = postgresql_url.replace("postgresql:", f"postgresql+{driver}:")
+    stop = anyio.Event()
+    may_take = anyio.Event()
+    stopped = []
+    renewing = set()
+    renew = RelayLocks.renew
+    take = RelayLocks.take
+
+    async def note_renewal(locks):
+        await renew(locks)
+        renewing.add(locks)
+
+    async def take_later(locks):
+        await may_take.wait()
+        await take(locks)
+
+    async def serve(task_status):
+        async with Host(url, broker).serving():
+            task_status.started()
+            await stop.wait()
+        stopped.append(True)
+
+    successor = Host(url, broker)
+    async with anyio.create_task_group() as old_hosts:
+        for _ in range(2):
+            await old_hosts.start(serve)
+        monkeypatch.setattr(RelayLocks, "renew", note_renewal)
+        monkeypatch.setattr(RelayLocks, "take", take_later)
+        await eventually(lambda: len(renewing) == 2)
+
+        async with successor.serving():
+            stop.set()
+            await wait_for_sessions(postgresql_url, SESSION_NAME, 0)
+            await successor.commit()
+            await wait_until_sent(postgresql_url)
+            assert not successor.is_active
+
+            may_take.set()
+            await eventually(lambda: successor.is_active and len(stopped) == 2)
+            monkeypatch.undo()  # this relay has no successor
+
+    assert "cannot elect" not in caplog.text
+
+
+async def test_the_only_relay_stops_without_waiting_for_a_successor(postgresql_url, broker, monkeypatch):
+    checks = AsyncMock(return_value=None)
+    monkeypatch.setattr(RelayLocks, "longest_held_seconds", checks)
+
+    async with Host(postgresql_url, broker).serving():
+        await wait_for_sessions(postgresql_url, SESSION_NAME, 1)
+
+    checks.assert_not_called()
+
+
+@pytest.mark.full
+async def test_the_last_relay_stops_without_a_successor(postgresql_url, broker, monkeypatch):
+    monkeypatch.setattr("reliamq.outbox.standby.election.HANDOVER_ROUNDS", 100_000)
+
+    async with AsyncExitStack() as stack:
+        await start(stack, Host(postgresql_url, broker), Host(postgresql_url, broker))
+        await wait_for_sessions(postgresql_url, SESSION_NAME, 2)
+
+    await wait_for_count(postgresql_url, SESSIONS, 0)
 
 
 @pytest.mark.full

@@ -2,6 +2,8 @@
 
 A relay becomes active when it gets a lock. If it keeps failing, it gives the lock up, but keeps trying until other
 relays hold all locks. So the relays take turns during an outage of the broker, instead of all becoming active.
+
+A stopping relay releases its lock first, and keeps sending until another relay has had the time to start.
 """
 
 from __future__ import annotations
@@ -34,6 +36,10 @@ logger = logging.getLogger("reliamq.outbox")
 
 ROUND_SECONDS = 1.0
 TIMEOUT_SECONDS = 10.0
+HANDOVER_ROUNDS = 3
+CLAIM_ROUNDS = 1.5
+"""If all locks stay free for this long, no relay is on standby."""
+CHECKS_PER_ROUND = 10
 TOLERATED_ROUNDS = 20
 """A relay keeps its lock until it has been failing for this long. A successor starts with empty caches and a
 full batch, so on a slow broker it would fail too, and no relay would ever get past its first batch.
@@ -67,6 +73,8 @@ async def run_when_elected(
 
         async def end_term(has_ended: anyio.Event) -> None:
             await run_until(stop, election.wait_until_replaced())
+            if stop.is_set():
+                await election.hand_over()
             has_ended.set()
             await locks.release()  # a successor need not wait for the last batch
 
@@ -142,6 +150,22 @@ class _Election:
                     await self._locks.take()
 
         await anyio.sleep_forever()
+
+    async def hand_over(self) -> None:
+        """Release the lock. Return when another relay has been active for a round, or none has claimed a lock."""
+        if not self._locks.has_peers or not self._locks.is_held:
+            return
+
+        with anyio.move_on_after(HANDOVER_ROUNDS * ROUND_SECONDS):
+            async with self._round():
+                await self._locks.unlock()
+                claimed_by = time.monotonic() + CLAIM_ROUNDS * ROUND_SECONDS
+                while True:
+                    seconds = await self._locks.longest_held_seconds()
+                    has_no_standby = seconds is None and time.monotonic() > claimed_by
+                    if has_no_standby or (seconds or 0.0) >= ROUND_SECONDS:
+                        return
+                    await asyncio.sleep(ROUND_SECONDS / CHECKS_PER_ROUND)
 
     @asynccontextmanager
     async def _round(self) -> AsyncIterator[None]:
