@@ -12,7 +12,6 @@ import logging
 import time
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import Any
 
 from reliamq.parts._revocation import cancel_revocation
@@ -49,9 +48,6 @@ JOIN = script("join")
 HEARTBEAT_SECONDS = TICK_SECONDS
 MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
-DEPLOY_SECONDS = 15.0
-HEARTBEATS_PER_INTERVAL_IN_DEPLOY = 5
-"""For `DEPLOY_SECONDS` after a consumer has joined, another is likely to leave, and only a heartbeat shows that."""
 HEARTBEAT_RETRY_SECONDS = 0.3
 IDLE_CHECK_SECONDS = 0.1
 STALL_FRACTION = 2 / 3
@@ -83,7 +79,6 @@ class Membership(PartitionSupervisor[StreamPartition]):
         self._trimmer: Trimmer | None = None
         self._groups: frozenset[str] = frozenset()
         self._interval = HEARTBEAT_SECONDS
-        self._deploy_ends_at = -inf
 
         # An outage affects all partitions at once, so each kind of warning is rate-limited for the whole group.
         self._retry_log = OutageLog(logger)
@@ -110,6 +105,7 @@ class Membership(PartitionSupervisor[StreamPartition]):
             except TimeoutError as error:  # its message is empty, which is useless in the log
                 raise self.unavailable(self.label, error) from error
             finally:
+                self._shared.pace.remove(self._wake)
                 await self._leave(client.servers)
 
     async def _prepare(self, servers: Servers) -> int:
@@ -180,7 +176,7 @@ class Membership(PartitionSupervisor[StreamPartition]):
             if self._trimmer is not None and self._trimmer.is_due:
                 await self._trim(self._trimmer)
 
-            heartbeats = HEARTBEATS_PER_INTERVAL_IN_DEPLOY if began < self._deploy_ends_at else 1
+            heartbeats = self._shared.pace.heartbeats_per_interval(self._wake)
             await self._sleep(seconds_until_turn(self.label, self._interval / heartbeats))
 
     async def _drain(self, servers: Servers) -> None:
@@ -193,9 +189,7 @@ class Membership(PartitionSupervisor[StreamPartition]):
 
     def _rebalance(self, client: ConsumerClient, members: frozenset[bytes], partition_count: int) -> None:
         if self._assigned_for != (self._member, members, partition_count):
-            if len(members) > (1 if self._assigned_for is None else len(self._assigned_for[1])):
-                self._deploy_ends_at = time.monotonic() + DEPLOY_SECONDS
-
+            self._shared.pace.record_size(self._wake, len(members))
             self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
             self._assigned_for = self._member, members, partition_count
             for number in self._assigned & self.partitions.keys():
