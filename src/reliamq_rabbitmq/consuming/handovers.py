@@ -7,13 +7,26 @@ had done nearly all of those writes.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable
 
-__all__ = ["HandoverLimit"]
+__all__ = ["HandoverLimit", "handover_delay"]
 
 MAX_HANDOVERS = 2
 MAX_HANDOVER_SECONDS = 0.5
 """A slower handover no longer counts, because it may be waiting for a long job or an unresponsive queue."""
+SPREAD_SECONDS_PER_MEMBER = 0.5
+MAX_SPREAD_SECONDS = 4.0
+
+
+def handover_delay(members: int) -> float:
+    """Return how long a running consumer keeps serving a partition that is to move.
+
+    The limit applies to each worker, so in a large group, many handovers would still coincide. They would also delay
+    those of a stopping worker, whose partitions are paused.
+    """
+    spread = min(SPREAD_SECONDS_PER_MEMBER * (members - 2), MAX_SPREAD_SECONDS)
+    return random.uniform(0, max(0, spread))  # noqa: S311  # not for security
 
 
 class HandoverLimit:

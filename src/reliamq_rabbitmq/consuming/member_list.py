@@ -3,6 +3,9 @@
 Each consumer computes the assignment itself. A temporary disagreement only costs time, because single active consumer
 ensures that the broker delivers a partition to one consumer at a time.
 
+A consumer that does not know another gets a heartbeat directly in its queue. On the exchange, each join would cost
+every member a message from every other one.
+
 Status requests arrive on the same exchange, and each consumer replies with a report.
 """
 
@@ -40,6 +43,7 @@ MAX_MISSED_HEARTBEATS = 4
 LATE_HEARTBEATS = 2
 ASKING_HEARTBEATS = 3
 """How long a new consumer asks for heartbeats. Its binding may take two seconds to reach the other nodes."""
+QUEUE_PREFIX = "reliamq.member-"
 MAX_RANK = 10_000
 LEAVE_SECONDS = 2.0
 NO_HEADERS = header_table(())
@@ -121,7 +125,9 @@ class MemberList:
         self._changed = changed
         self._get_rank = get_rank
         self._heartbeats = context.pair.heartbeats
-        self._queue = f"reliamq.member-{uuid.uuid4()}"  # this consumer's previous queue may still exist
+        self._queue_id = str(uuid.uuid4())  # this consumer's previous queue may still exist
+        self._queue = QUEUE_PREFIX + self._queue_id
+        self._asking_queues: set[str] = set()
         self._asks_until = -inf
         self._is_asked = False
         self._is_due = True
@@ -140,6 +146,11 @@ class MemberList:
         members.sort(key=lambda member: self._details[member].worker)
         owners = owners_of(tuple(self._details[member].worker for member in members), count, rank)
         return frozenset(number for number, owner in enumerate(owners) if members[owner] == self._identity)
+
+    @property
+    def size(self) -> int:
+        """The number of live consumers, including this one."""
+        return len(self._last_seen)
 
     @property
     def _has_old_member(self) -> bool:
@@ -177,12 +188,17 @@ class MemberList:
             return
 
         knows = str(payload.get("knows", "")).split()
-        is_known = self.token in knows
-        if details is not None and not is_known:
-            self._is_asked = True
-        if member not in self._last_seen or details != self._details.get(member):
-            if not is_known:
-                self.request_heartbeat()  # so that the new consumer need not wait for the next one
+        is_new = member not in self._last_seen or details != self._details.get(member)
+        if self.token not in knows:
+            if "queue" in payload:
+                self._asking_queues.add(f"{QUEUE_PREFIX}{payload['queue']}")
+                self._wakeup.set()
+            elif is_new:  # versions up to 0.4 name no queue
+                self.request_heartbeat()
+            elif details is not None:
+                self._is_asked = True
+
+        if is_new:
             self._changed.set()
         if details is not None:
             self._details[member] = details
@@ -250,6 +266,7 @@ class MemberList:
                 self._wakeup.clear()
                 if self._is_due:
                     await self._send_heartbeat()
+                await self._answer_members()
                 await self._send_reports()
                 await self._wakeup.wait()
 
@@ -282,16 +299,28 @@ class MemberList:
             self._details[self._identity] = details
             self._changed.set()
 
+        await self._publish(self._encode_heartbeat())
+
+    async def _answer_members(self) -> None:
+        queues = self._asking_queues
+        self._asking_queues = set()
+        if queues:
+            await self._publish(self._encode_heartbeat(), queues)
+
+    def _encode_heartbeat(self) -> bytes:
         tokens = " ".join(participant.token for participant in self._heartbeats.participants)
         knows = " ".join(member.token for member in self._details.values())
-        await self._announce(left=False, knows=knows, tokens=tokens, **details._asdict())
+        details = self._details[self._identity]._asdict()
+        return self._encode(left=False, knows=knows, tokens=tokens, queue=self._queue_id, **details)
 
-    async def _announce(self, **fields: object) -> None:
-        """Publish a heartbeat, or announce that this consumer is leaving."""
-        payload = json.dumps({**self._identity._asdict(), **fields}).encode()
-        outgoing = Outgoing(self._exchange, "", JSON, NO_HEADERS, payload)
-        # The result is ignored, because a missed heartbeat only delays a rebalance
-        await self._context.writer.publish([outgoing], deadline=time.monotonic() + self.interval)
+    def _encode(self, **fields: object) -> bytes:
+        return json.dumps({**self._identity._asdict(), **fields}).encode()
+
+    async def _publish(self, body: bytes, queues: Collection[str] = ()) -> None:
+        """Publish to these queues, or else to the whole group. A lost message only delays a rebalance or a report."""
+        routes = [("", queue) for queue in queues] or [(self._exchange, "")]
+        outgoing = [Outgoing(exchange, key, JSON, NO_HEADERS, body) for exchange, key in routes]
+        await self._context.writer.publish(outgoing, deadline=time.monotonic() + self.interval)
 
     async def _send_reports(self) -> None:
         """Reply to the pending status requests."""
@@ -301,8 +330,7 @@ class MemberList:
             name = f"{socket.gethostname()}-{os.getpid()}-{self._identity.id[:8]}"
             reports = self._get_reports(any(reply_queues.values()))
             body = ConsumerReport(self._exchange, name, len(self._last_seen), *reports).encode()
-            outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in reply_queues]
-            await self._context.writer.publish(outgoing, deadline=time.monotonic() + self.interval)
+            await self._publish(body, reply_queues)
 
     async def join(self) -> None:
         """Start receiving the group's heartbeats."""
@@ -316,7 +344,7 @@ class MemberList:
         await await_reply(self._channel.queue_bind(self._queue, self._exchange), seconds)
 
     async def announce_leaving(self) -> None:
-        await self._announce(left=True)
+        await self._publish(self._encode(left=True))
 
     async def leave(self) -> None:
         with suppress(*CLIENT_ERRORS):

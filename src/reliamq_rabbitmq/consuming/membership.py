@@ -32,6 +32,7 @@ from reliamq_rabbitmq.catalog.topology import (
 )
 from reliamq_rabbitmq.consuming.connections import ConnectionPool
 from reliamq_rabbitmq.consuming.context import ConsumerContext
+from reliamq_rabbitmq.consuming.handovers import handover_delay
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.member_list import MemberList, new_identity, open_member_list
 from reliamq_rabbitmq.consuming.partition import Partition
@@ -313,7 +314,7 @@ class Membership(PartitionSupervisor[Partition]):
         for number in owned & assigned:
             self.partitions[number].cancel_move()
         for number in owned - assigned:
-            self.partitions[number].move()
+            self.partitions[number].move(handover_delay(member_list.size))
 
         create = partial(Partition, context, member=self._identity.id, presence=self)
         self._assign(assigned | owned, create, partial(self._hold, context, count))

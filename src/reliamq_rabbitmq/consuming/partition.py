@@ -287,10 +287,10 @@ class Partition:
 
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    def move(self) -> None:
-        """Start handing the partition over to its next owner. Until `retiring` is set, it may deliver messages."""
+    def move(self, delay: float) -> None:
+        """Hand the partition over to its next owner after a delay. Until `retiring` is set, it may deliver messages."""
         if self._moving is None and self._journal is not None and self.window is not None:
-            self._moving = asyncio.create_task(self._move(self._journal, self.window), name=f"move of {self}")
+            self._moving = asyncio.create_task(self._move(self._journal, self.window, delay), name=f"move of {self}")
 
     def cancel_move(self) -> None:
         """Undo `move`, unless the partition is already being released."""
@@ -300,7 +300,8 @@ class Partition:
             cancel_revocation(self.window)
             self._presence.changed.set()
 
-    async def _move(self, journal: Journal, window: PartitionWindow) -> None:
+    async def _move(self, journal: Journal, window: PartitionWindow, delay: float) -> None:
+        await asyncio.sleep(delay)
         await wait_for_event(journal.contended, SUCCESSOR_SECONDS)
         await self._acquire_handover_slot()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -10,7 +11,7 @@ from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import GroupSpec, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.consuming.handovers import MAX_HANDOVERS
-from reliamq_rabbitmq.consuming.member_list import MemberList
+from reliamq_rabbitmq.consuming.member_list import QUEUE_PREFIX, MemberList
 from reliamq_rabbitmq.consuming.membership import DISCOVERY_SECONDS
 from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.wire.channel import Channel, Received
@@ -104,6 +105,48 @@ async def test_partitions_serve_until_their_next_owner_waits_and_then_move_a_few
             await claims.wait_until_served(PARTITIONS * 3 // 2)
             assert len(releases.begun) == PARTITIONS // 2
             assert releases.peak <= MAX_HANDOVERS
+
+
+async def test_a_partition_serves_during_its_handover_delay_unless_its_worker_stops(
+    rabbitmq: RabbitmqCluster, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claims = Claims(monkeypatch)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.membership.handover_delay", lambda members: 3600)
+
+    async with AsyncExitStack() as old_worker:
+        handled = await old_worker.enter_async_context(consuming(backend, TOPICS))
+        await claims.wait_until_served(PARTITIONS)
+
+        async with consuming(new_backend(rabbitmq), TOPICS):
+            await eventually(lambda: len(claims.all) >= PARTITIONS * 3 // 2)
+            await publish(backend, TOPICS)
+            await eventually(lambda: len(handled) == len(TOPICS))
+
+            await old_worker.aclose()
+            await claims.wait_until_served(2 * PARTITIONS)
+
+
+async def test_members_answer_a_new_worker_in_its_own_queue(
+    rabbitmq: RabbitmqCluster, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Answers on the group's exchange would grow with the square of the number of workers."""
+    claims = Claims(monkeypatch)
+    answered: set[str] = set()
+    handle = MemberList._handle_message
+
+    def record_answer(members: MemberList, received: Received) -> None:
+        if received.routing_key.startswith(QUEUE_PREFIX):
+            answered.add(received.routing_key)
+        handle(members, received)
+
+    monkeypatch.setattr(MemberList, "_handle_message", record_answer)
+    async with consuming(backend, TOPICS):
+        await claims.wait_until_served(PARTITIONS)
+
+        async with consuming(new_backend(rabbitmq), TOPICS):
+            await claims.wait_until_served(PARTITIONS * 3 // 2)
+
+    assert answered
 
 
 @pytest.mark.full
