@@ -52,7 +52,7 @@ class TopicFacts:
 
 
 async def peek_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
-    """Read a topic's record without publishing, which costs the broker a third of `read_facts`.
+    """Read a topic's record without publishing the two markers that `read_facts` needs.
 
     After an interrupted write, the result may lack that write's additions.
 

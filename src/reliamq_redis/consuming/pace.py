@@ -28,7 +28,7 @@ class HeartbeatPace:
         self._sizes: dict[Consumer, int] = {}
         self._observer: Consumer | None = None
         self._deploy_ends_at = -inf
-        self._awaiting_departure: set[Consumer] = set()
+        self._alerted: set[Consumer] = set()  # they have not yet seen the stopping worker leave
         self._leaving_ends_at = -inf
 
     def record_size(self, consumer: Consumer, size: int) -> None:
@@ -43,18 +43,18 @@ class HeartbeatPace:
         elif size < previous:
             if now >= self._leaving_ends_at:
                 self._leaving_ends_at = now + LEAVING_SECONDS
-                self._awaiting_departure = {other for other, members in self._sizes.items() if members > 1}
-                for wake in self._awaiting_departure - {consumer}:
+                self._alerted = {other for other, members in self._sizes.items() if members > 1}
+                for wake in self._alerted - {consumer}:
                     wake()
-            self._awaiting_departure.discard(consumer)
+            self._alerted.discard(consumer)
 
     def remove(self, consumer: Consumer) -> None:
         """Forget a consumer that has left its group."""
         self._sizes.pop(consumer, None)
-        self._awaiting_departure.discard(consumer)
+        self._alerted.discard(consumer)
 
     def heartbeats_per_interval(self, consumer: Consumer) -> int:
         now = time.monotonic()
         is_observing = consumer == self._observer and now < self._deploy_ends_at
-        is_awaiting = consumer in self._awaiting_departure and now < self._leaving_ends_at
-        return FREQUENT_HEARTBEATS if is_observing or is_awaiting else 1
+        is_alerted = consumer in self._alerted and now < self._leaving_ends_at
+        return FREQUENT_HEARTBEATS if is_observing or is_alerted else 1

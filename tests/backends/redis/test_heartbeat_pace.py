@@ -1,4 +1,4 @@
-"""During a deploy, one consumer of a worker sends frequent heartbeats, and alerts the others to a departure."""
+"""During a deploy, one consumer of a worker sends frequent heartbeats, and alerts the others when a worker leaves."""
 
 from unittest.mock import Mock
 
@@ -36,7 +36,7 @@ async def test_one_consumer_watches_for_a_while_after_a_worker_has_joined(consum
     assert not frequent_ones(pace, consumers)
 
 
-async def test_a_departure_wakes_the_others_once_and_they_watch_until_they_see_it_too(consumers):
+async def test_a_leaving_worker_wakes_the_others_once_and_they_watch_until_they_see_it_too(consumers):
     first, second, unaffected, alone = consumers
     pace = HeartbeatPace()
     record_all(pace, [first, second, unaffected], 3)
