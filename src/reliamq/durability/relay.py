@@ -27,7 +27,6 @@ from reliamq.durability.reporting import DetectorFailures, LossReporters
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks, gather_all
-from reliamq.runtime.waits import Reason
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
 from reliamq.stores.history_access import unless_unusable
@@ -66,7 +65,6 @@ class RelayCheckpoints:
         self._topics = sorted(topics)
         self._reporters = reporters
         self._activity = ComponentHealth("the relay")
-        self._activity.waits.remove(Reason.CONNECTING)  # it joins no group
         self._monitors: list[CheckpointMonitor] = []
         self._active_outboxes: dict[str | None, None] = {}  # the longest waiting first
         self._failures = DetectorFailures()

@@ -84,7 +84,8 @@ def sticky_assignor(
             staying = {member: data for member, data in members.items() if not claims.get(member, Claim()).is_draining}
             quotas = _quotas(staying or members, owned, len(partitions))
             targets = _fill(dict.fromkeys(members, 0) | quotas, owned, partitions)
-            assignments = respect_claims(targets, holders, is_cooperative=len(claims) == len(members))
+            groups = 1 if workload is None else workload.size
+            assignments = respect_claims(targets, holders, groups, is_cooperative=len(claims) == len(members))
             return {
                 member: ConsumerProtocolMemberAssignment(
                     cls.version, [(topic, numbers)] if numbers else [], terms.model_dump_json().encode()
@@ -117,6 +118,10 @@ class Workload:
     def name(self) -> bytes:
         """Identifies the worker in all its groups. Member ids cannot, because the broker makes one for each group."""
         return (self._settings.member_name or f"{self._id}-{os.getpid()}").encode()
+
+    @property
+    def size(self) -> int:
+        return len(self._subscriptions)
 
     @contextmanager
     def including(self, topic: str, group: str) -> Iterator[None]:

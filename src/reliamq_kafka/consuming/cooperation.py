@@ -9,11 +9,20 @@ would also ignore the claims as the leader, so a group with one of them rebalanc
 
 from __future__ import annotations
 
+import random
 from collections.abc import Collection, Mapping
 
 from pydantic import BaseModel
 
 __all__ = ["Claim", "Terms", "holders_of", "respect_claims"]
+
+SPREAD_SECONDS_PER_CONSUMER = 0.006
+"""The groups of a worker move their partitions at different times.
+
+A moving partition is paused until its new owner has read its offset and checked its log. If all moved at once, each
+would wait behind the requests of all others.
+"""
+MAX_SPREAD_SECONDS = 1.5
 
 
 class Claim(BaseModel, frozen=True):
@@ -39,12 +48,14 @@ class Terms(BaseModel, frozen=True):
         revoked: The assigned partitions that the consumer must release.
         has_moves: Whether any consumer of the group must release a partition.
         has_peers: Whether the group has other consumers.
+        delay_seconds: How long the group waits before the partitions move.
     """
 
     is_cooperative: bool = False
     revoked: frozenset[int] = frozenset()
     has_moves: bool = False
     has_peers: bool = False
+    delay_seconds: float = 0.0
 
 
 def holders_of(claims: Mapping[str, Claim], partitions: Collection[int]) -> dict[int, str]:
@@ -54,9 +65,14 @@ def holders_of(claims: Mapping[str, Claim], partitions: Collection[int]) -> dict
 
 
 def respect_claims(
-    targets: Mapping[str, Collection[int]], holders: Mapping[int, str], *, is_cooperative: bool
+    targets: Mapping[str, Collection[int]], holders: Mapping[int, str], groups: int = 1, *, is_cooperative: bool
 ) -> dict[str, tuple[list[int], Terms]]:
-    """Return each member's partitions and terms, for the next step towards the assignment `targets`."""
+    """Return each member's partitions and terms, for the next step towards the assignment `targets`.
+
+    `groups` is the number of groups that the same workers rebalance at once.
+    """
+    spread = min(SPREAD_SECONDS_PER_CONSUMER * groups * len(targets), MAX_SPREAD_SECONDS) if is_cooperative else 0.0
+    delay = random.uniform(0, spread)  # noqa: S311  # not for security
     moving = {
         number for member, numbers in targets.items() for number in numbers if holders.get(number, member) != member
     }
@@ -65,7 +81,11 @@ def respect_claims(
     for member, numbers in targets.items():
         revoked = frozenset(number for number in moving if holders[number] == member)
         terms = Terms(
-            is_cooperative=is_cooperative, revoked=revoked, has_moves=bool(moving), has_peers=len(targets) > 1
+            is_cooperative=is_cooperative,
+            revoked=revoked,
+            has_moves=bool(moving),
+            has_peers=len(targets) > 1,
+            delay_seconds=delay if moving else 0.0,
         )
         assignments[member] = sorted(set(numbers) - moving | revoked), terms
     return assignments

@@ -71,11 +71,11 @@ from reliamq_kafka.wire.private.coordinator import (
     request_rejoin,
     suspend_polls,
 )
-from reliamq_kafka.wire.private.fetching import known_positions
+from reliamq_kafka.wire.private.fetching import fetch_after_polls, known_positions
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
 from reliamq_kafka.wire.shared_fetch import WAIT_SECONDS
-from reliamq_kafka.wire.truncation import TruncationDetector
+from reliamq_kafka.wire.truncation import Check, TruncationDetector
 
 __all__ = ["Membership"]
 
@@ -110,6 +110,7 @@ class _Opened:
     window: PartitionWindow
     anchor: Anchor | None
     commit: tuple[int, str] | None
+    check: Check | None = None
 
 
 class Membership(Presence):
@@ -149,7 +150,7 @@ class Membership(Presence):
         self._should_poll = asyncio.Event()
         self._listener = Listener(self)
         self._heartbeat_at = -math.inf
-        self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
+        self._unopened: list[int] | None = None  # assigned partitions that have no window yet
         self._restore_at = 0.0
 
     @property
@@ -202,6 +203,7 @@ class Membership(Presence):
             self.joined = True
             consumer.screen = self._detector.screen
             observe_heartbeats(consumer, self._record_heartbeat)
+            fetch_after_polls(consumer)
             await self._fetch_until_idle(consumer, self.read_ahead)
         finally:
             self.read_ahead = None
@@ -355,8 +357,12 @@ class Membership(Presence):
             check_rebalance_time(self._settings, self._group, listener.joining_since)
             return
 
+        can_hand_over = self._can_hand_over(listener)
         has_drained = not self.rebalancing and any(map(self._is_drained, listener.revoked))
-        if has_drained or (self._can_hand_over(listener) and not listener.is_draining):
+        if can_hand_over and not self._unopened and not self.handed() and all(map(is_drained, self.windows.values())):
+            self.stopping = True  # leaving releases the partitions too, and saves the group a rebalance
+            self._should_poll.set()
+        elif has_drained or (can_hand_over and not listener.is_draining):
             request_rejoin(listener.consumer)
 
     def _can_hand_over(self, listener: Listener) -> bool:
@@ -379,7 +385,7 @@ class Membership(Presence):
     def _has_handed_over(self) -> bool:
         """Return whether all partitions have moved, except those with a long job and those that no consumer takes."""
         listener = self._listener
-        if not listener.is_draining or listener.joining_since is not None:
+        if not listener.is_draining or listener.joining_since is not None or listener.has_delayed_moves:
             return False
         return all(number in self.windows and has_long_job(self.windows[number]) for number in listener.revoked)
 
@@ -483,6 +489,15 @@ class Membership(Presence):
         self._should_poll.set()
         self._record_heartbeat(time.monotonic())
 
+    def on_revoked(self, revoked: Collection[int]) -> None:
+        """Start draining these partitions, and serve all others."""
+        for number, window in self.windows.items():
+            if number in revoked:
+                revoke(window)
+            else:
+                cancel_revocation(window)
+        self._should_poll.set()
+
     def _keep_serving(self, listener: Listener, assigned: set[int]) -> None:
         self._drop(self.windows.keys() - assigned)
         self._detector.forget_others(assigned)
@@ -490,14 +505,11 @@ class Membership(Presence):
             position = self.windows[number].position if number in self.windows else 0
             listener.consumer.seek(TopicPartition(self._topic, number), position)
 
-        for number, window in self.windows.items():
-            if number in listener.revoked:
-                revoke(window)
-            else:
-                cancel_revocation(window)
-
+        self.on_revoked(listener.revoked)
         unopened = assigned - self.windows.keys() - listener.revoked
-        if unopened != set(self._unopened or ()):  # otherwise a running `_restore` stays valid
+        if self._unopened and unopened.issuperset(self._unopened):  # a running `_restore` stays valid
+            self._unopened += unopened.difference(self._unopened)
+        else:
             self._unopened = list(unopened) or None
 
         listener.member_id = member_id_of(listener.consumer)
@@ -509,10 +521,11 @@ class Membership(Presence):
         self._restore_at = time.monotonic() + METADATA_RETRY_SECONDS
         generation = generation_of(consumer)
         connection = coordinator_connection(consumer)
-        commits = await self._admin.commits(self._group, self._topic, list(unopened), stable=True) if unopened else {}
+        numbers = list(unopened)  # an assignment may add more meanwhile
+        commits = await self._admin.commits(self._group, self._topic, numbers, stable=True) if numbers else {}
         # The stored commit is still this consumer's own, so these windows are up to date.
-        retained = {number for number in unopened if self.commits.wrote(number, commits.get(number))}
-        opened = await self._open_windows(set(unopened) - retained, commits)
+        retained = {number for number in numbers if self.commits.wrote(number, commits.get(number))}
+        opened = await self._open_windows(consumer, set(numbers) - retained, commits)
         if self._unopened is not unopened or (self.rebalancing and generation != generation_of(consumer)):  # outdated
             return
 
@@ -528,7 +541,7 @@ class Membership(Presence):
                 consumer.seek(TopicPartition(self._topic, number), window.position)
                 self.windows[number] = window
                 if number in opened:
-                    self._detector.follow(number, opened[number].anchor)
+                    self._detector.follow(number, opened[number].anchor, opened[number].check)
                     self.commits.expect(number, opened[number].commit, connection)
 
         # Partitions without a leader are retried later.
@@ -537,7 +550,7 @@ class Membership(Presence):
             self._end_eager_rebalance(generation)
 
         # Commit on partitions that have no offset yet, such as added ones, so that an audit finds the group there.
-        if len(commits) < len(unopened):
+        if len(commits) < len(numbers):
             # Wait first: the coordinator may not know the new partitions yet, and would refuse the commit.
             asyncio.get_running_loop().call_later(METADATA_RETRY_SECONDS, self.commits.request)
         self.changed.set()
@@ -550,7 +563,7 @@ class Membership(Presence):
         self.commits.resume(generation)
 
     async def _open_windows(
-        self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]
+        self, consumer: Consumer, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]
     ) -> dict[int, _Opened]:
         """Return new windows for those partitions that have a leader, starting at the group's commits."""
         if not numbers:
@@ -558,6 +571,7 @@ class Membership(Presence):
 
         # Fetching continues meanwhile. An anchor that is newer than the log's end offset would look like a truncation.
         fetched = {number: self._detector.anchor(number) for number in numbers}
+        began_at = time.monotonic()
         logs = await self._admin.logs(self._topic, numbers)
         group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
 
@@ -565,7 +579,9 @@ class Membership(Presence):
 
         async def open_window(log: Log) -> None:
             try:
-                opened[log.partition] = await self._open(log, commits.get(log.partition), fetched[log.partition], group)
+                check = Check(await consumer.connect(log.leader), began_at)
+                partition = await self._open(log, commits.get(log.partition), fetched[log.partition], group)
+                opened[log.partition] = replace(partition, check=check)
             except KafkaError as error:
                 if not error.retriable and not isinstance(error, OffsetOutOfRangeError):
                     raise

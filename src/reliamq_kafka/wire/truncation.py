@@ -24,11 +24,24 @@ from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.private.fetching import FetchedPartition
 from reliamq_kafka.wire.shared_fetch import MAX_GAP_SECONDS
 
-__all__ = ["TruncationDetector"]
+__all__ = ["Check", "TruncationDetector"]
 
 logger = logging.getLogger("reliamq.kafka")
 
 BACKOFF_SECONDS = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """A finding that a log has its anchor.
+
+    Attributes:
+        connection: The consumer's connection to the leader, which was open before the anchor was read.
+        began_at: The monotonic time of the first request.
+    """
+
+    connection: object
+    began_at: float
 
 
 @dataclass(slots=True)
@@ -48,9 +61,12 @@ class TruncationDetector:
         self._topic = topic
         self._partitions: dict[int, _Partition] = {}
 
-    def follow(self, number: int, anchor: Anchor | None) -> None:
-        """Start checking a partition. `anchor` must cover all records below the consumer's position."""
-        self._partitions[number] = _Partition(anchor)
+    def follow(self, number: int, anchor: Anchor | None, check: Check | None = None) -> None:
+        """Start checking a partition. `anchor` must cover all records below the consumer's position.
+
+        With `check`, the first response needs no check of its own, unless an interruption precedes it.
+        """
+        self._partitions[number] = _Partition(anchor, check.connection, check.began_at) if check else _Partition(anchor)
 
     def forget_others(self, assigned: Collection[int]) -> None:
         """Forget the anchors of all partitions but these."""

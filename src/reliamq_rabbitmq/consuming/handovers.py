@@ -10,23 +10,32 @@ import asyncio
 import random
 from collections.abc import Callable
 
-__all__ = ["HandoverLimit", "handover_delay"]
+__all__ = ["HandoverLimit", "handover_delay", "leaving_delay"]
 
 MAX_HANDOVERS = 2
 MAX_HANDOVER_SECONDS = 0.5
 """A slower handover no longer counts, because it may be waiting for a long job or an unresponsive queue."""
 SPREAD_SECONDS_PER_MEMBER = 0.5
 MAX_SPREAD_SECONDS = 4.0
+MAX_LEAVING_SECONDS = 1.5
 
 
 def handover_delay(members: int) -> float:
     """Return how long a running consumer keeps serving a partition that is to move.
 
-    The limit applies to each worker, so in a large group, many handovers would still coincide. They would also delay
-    those of a stopping worker, whose partitions are paused.
+    The limit applies to each worker, so in a large group, many handovers would still coincide. In a deploy, the next
+    change usually comes during the delay, so a partition moves once instead of twice.
     """
-    spread = min(SPREAD_SECONDS_PER_MEMBER * (members - 2), MAX_SPREAD_SECONDS)
-    return random.uniform(0, max(0, spread))  # noqa: S311  # not for security
+    return _spread(members) * random.uniform(0.5, 1.5)  # noqa: S311  # not for security
+
+
+def leaving_delay(members: int) -> float:
+    """Return how long a stopping consumer stays in its group, so that its worker's groups rebalance one by one."""
+    return random.uniform(0, min(_spread(members), MAX_LEAVING_SECONDS))  # noqa: S311  # not for security
+
+
+def _spread(members: int) -> float:
+    return min(SPREAD_SECONDS_PER_MEMBER * max(0, members - 2), MAX_SPREAD_SECONDS)
 
 
 class HandoverLimit:

@@ -32,7 +32,7 @@ from reliamq_rabbitmq.catalog.topology import (
 )
 from reliamq_rabbitmq.consuming.connections import ConnectionPool
 from reliamq_rabbitmq.consuming.context import ConsumerContext
-from reliamq_rabbitmq.consuming.handovers import handover_delay
+from reliamq_rabbitmq.consuming.handovers import handover_delay, leaving_delay
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.member_list import MemberList, new_identity, open_member_list
 from reliamq_rabbitmq.consuming.partition import Partition
@@ -59,6 +59,8 @@ DISCOVERY_SECONDS = 0.3
 """A new worker with several groups waits this long for others that start together with it."""
 MAX_DISCOVERY_SECONDS = 5.0
 """How long a joining consumer waits for slow members, while the group's first partition has an owner."""
+HANDOVER_SECONDS = 3.0
+"""The longest time for which a stopping consumer keeps serving its partitions."""
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
 FROZEN_HEARTBEATS = 2
@@ -96,6 +98,7 @@ class Membership(PartitionSupervisor[Partition]):
         self._worker = worker
         self._needs_isolation = False
         self._wakeup = asyncio.Event()
+        self._has_handed_over = asyncio.Event()
         self.partition_count = 0
         self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
@@ -115,8 +118,11 @@ class Membership(PartitionSupervisor[Partition]):
         self._wakeup.set()
 
     async def _start_draining(self) -> None:
+        """Leave the group, and return when the other consumers have taken the partitions."""
         await super()._start_draining()
         self._wakeup.set()
+        if self.joined:
+            await wait_for_event(self._has_handed_over, HANDOVER_SECONDS)
 
     def _describe(self, error: BaseException) -> str:
         return describe_error(error)
@@ -169,25 +175,31 @@ class Membership(PartitionSupervisor[Partition]):
             retry_topic = self._topic if self.external is None else return_topic(self._topic)
             self.delay_queues = DelayQueues(context.writer, self._settings, retry_topic, self._group)
             self.joined = True
+            self._has_handed_over.clear()
             try:
                 await self._run_until_idle(context, member_list, count)
                 if not self.is_idle():
                     await self._drain(member_list)
             finally:
+                self._has_handed_over.set()
                 await self._leave(member_list, has_failed=isinstance(sys.exception(), CLIENT_ERRORS))
 
-    def _must_leave_early(self) -> bool:
-        """Return whether a long job keeps this stopping consumer in its group, with partitions that could move."""
-        windows = (partition.window for partition in self.partitions.values())
-        return self._is_draining and any(window is not None and has_long_job(window) for window in windows)
-
     async def _drain(self, member_list: MemberList) -> None:
-        """Leave the group, and keep each partition until its handlers have finished."""
-        self._retire_partitions()
+        """Leave the group. Serve each partition until its next owner is ready, and its handlers have finished."""
+        await asyncio.sleep(leaving_delay(member_list.size))
         await member_list.announce_leaving()
+        for partition in self.partitions.values():
+            if partition.window is None:
+                partition.retire()
+            else:
+                partition.cancel_move()  # it may have a delay
+                partition.move(0.0)
 
         while not self.is_idle():
             self._wakeup.clear()
+            windows = (partition.window for partition in self.partitions.values())
+            if member_list.size == 1 or all(window is None or has_long_job(window) for window in windows):
+                self._has_handed_over.set()
             await wait_for_event(self._wakeup, POLL_SECONDS)
 
     async def _leave(self, member_list: MemberList, *, has_failed: bool) -> None:
@@ -254,7 +266,7 @@ class Membership(PartitionSupervisor[Partition]):
         try:
             await self._discover_members(context, member_list)
 
-            while not self.is_idle() and not self._must_leave_early():
+            while not self.is_idle() and not self._is_draining:
                 if self._wakeup.is_set():
                     self._wakeup.clear()
                     self._rebalance(context, member_list, count)

@@ -22,7 +22,7 @@ from reliamq.spi import (
 from reliamq_redis.catalog.names import PREFIX, PartitionKeys, TopicKeys, external_config_name, stream_of
 from reliamq_redis.catalog.topics import TopicConfig, read_config, read_declared_groups, read_stream_groups
 from reliamq_redis.scripts import script
-from reliamq_redis.settings import RedisSettings
+from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.maintenance import borrow_servers
@@ -58,10 +58,13 @@ async def list_groups(
     settings: RedisSettings, topics: Sequence[str], external_topics: Collection[str]
 ) -> Mapping[str, GroupListing]:
     """See `reliamq.spi.ListsGroups.list_groups`."""
+    # A group is registered first and unregistered last. But in a Cluster, the shard with the declaration may have been
+    # restored to a time before a group existed.
+    reads_streams = settings.deployment is Deployment.CLUSTER
 
     async def list_topic(servers: Servers, name: str) -> GroupListing:
         try:
-            found = await _find(servers, name, external_topics)
+            found = await _find(servers, name, external_topics, reads_streams=reads_streams)
         except ERRORS as error:
             raise translate_error(settings, f"listing the groups of topic '{name}'", error) from error
         return GroupListing(frozenset(group for topic in found for group in topic.groups))
@@ -108,20 +111,23 @@ async def read_own_groups(servers: Servers, topic: str, config: TopicConfig) -> 
     return (await _read_own(servers, topic, config)).groups
 
 
-async def _find(servers: Servers, name: str, external_topics: Collection[str]) -> list[_Topic]:
+async def _find(
+    servers: Servers, name: str, external_topics: Collection[str], *, reads_streams: bool = True
+) -> list[_Topic]:
     """Return reliamq's own topic and the external topic of this name, as far as they exist."""
     own, external = await gather_all(read_config(servers, each) for each in (name, external_config_name(name)))
 
-    found = [await _read_own(servers, name, own)] if own else []
+    found = [await _read_own(servers, name, own, reads_streams=reads_streams)] if own else []
     if external or name in external_topics:  # otherwise, the key of that name is not reliamq's to read
         found.append(await _read_external(servers, name, external or TopicConfig.from_spec(TopicSpec(name), 1)))
     return found
 
 
-async def _read_own(servers: Servers, name: str, config: TopicConfig) -> _Topic:
+async def _read_own(servers: Servers, name: str, config: TopicConfig, *, reads_streams: bool = True) -> _Topic:
     topic = _Topic(name, config, is_external=False, groups=set(await read_declared_groups(servers, name)))
+    if not reads_streams:
+        return topic
 
-    # In a Cluster, the shard with the declaration may have been restored to a time before a group existed
     streams = [stream_of(name, number) for number in range(config.partition_count)]
     for number, on_stream in enumerate(await gather_all(read_stream_groups(servers, stream) for stream in streams)):
         for group in on_stream.keys() - topic.groups:

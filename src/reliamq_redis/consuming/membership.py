@@ -3,12 +3,16 @@
 There is no coordinator. Each heartbeat returns the list of live consumers, from which every consumer computes its own
 partitions. While their lists differ, two consumers may compete for a partition. That is safe, because only one of them
 holds its lease.
+
+A consumer serves a partition that is to move for one more heartbeat interval. By then, the next owner has seen the
+change too, and is waiting for the lease.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
 from contextlib import suppress
 from functools import partial
@@ -17,6 +21,7 @@ from typing import Any
 from reliamq.parts._revocation import cancel_revocation
 from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.groups import is_deleted
@@ -49,6 +54,10 @@ HEARTBEAT_SECONDS = TICK_SECONDS
 MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
 HEARTBEAT_RETRY_SECONDS = 0.3
+HANDOVER_SECONDS = 3.0
+"""The longest time for which a stopping consumer keeps serving its partitions."""
+HANDOVER_SPREAD_SECONDS = 0.5
+"""The subscriptions of a stopping worker release their partitions at different times, so that each release is quick."""
 IDLE_CHECK_SECONDS = 0.1
 STALL_FRACTION = 2 / 3
 """If a tick is late by this fraction of a lease, the lease may be lost, because renewal is due after one third."""
@@ -72,6 +81,8 @@ class Membership(PartitionSupervisor[StreamPartition]):
         self._member = ""  # chosen on joining, when the worker's other subscriptions are known
         self._assigned = frozenset[int]()
         self._assigned_for: tuple[str, frozenset[bytes], int] | None = None
+        self._has_peers = False
+        self._has_handed_over = asyncio.Event()
         self._alarm: asyncio.Future[bool] | None = None
         self._states: dict[int, PartitionState] = {}
         self._config: TopicConfig | None = None
@@ -93,6 +104,13 @@ class Membership(PartitionSupervisor[StreamPartition]):
         super().abandon()
         self._wake()
 
+    async def _start_draining(self) -> None:
+        """Leave the group, and return when the other consumers have had the time to notice that."""
+        await super()._start_draining()
+        self._wake()
+        if self.joined:
+            await wait_for_event(self._has_handed_over, HANDOVER_SECONDS)
+
     # --- membership ------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
@@ -100,12 +118,13 @@ class Membership(PartitionSupervisor[StreamPartition]):
         async with self._shared.client.use() as client:
             partition_count = await self._prepare(client.servers)
             self._member = self._member or self._shared.names.new_name(self._topic, self._group)
+            self._has_handed_over.clear()
             try:
                 await self._run(client, partition_count)
             except TimeoutError as error:  # its message is empty, which is useless in the log
                 raise self.unavailable(self.label, error) from error
             finally:
-                self._shared.pace.remove(self._wake)
+                self._has_handed_over.set()
                 await self._leave(client.servers)
 
     async def _prepare(self, servers: Servers) -> int:
@@ -176,20 +195,25 @@ class Membership(PartitionSupervisor[StreamPartition]):
             if self._trimmer is not None and self._trimmer.is_due:
                 await self._trim(self._trimmer)
 
-            heartbeats = self._shared.pace.heartbeats_per_interval(self._wake)
-            await self._sleep(seconds_until_turn(self.label, self._interval / heartbeats))
+            if not self._is_draining:
+                await self._sleep(seconds_until_turn(self.label, self._interval))
 
     async def _drain(self, servers: Servers) -> None:
         """Leave the group, and keep the lease of each partition until its handlers have finished."""
-        self._retire_partitions()
         await self._remove_member(servers)
+        if self._has_peers and self._served():
+            spread = random.uniform(0, HANDOVER_SPREAD_SECONDS)  # noqa: S311  # not for security
+            await self._sleep(min(self._interval + spread, HANDOVER_SECONDS))
 
+        self._retire_partitions()
+        self._has_handed_over.set()
         while not self.is_idle():
             await self._sleep(self._interval)
 
     def _rebalance(self, client: ConsumerClient, members: frozenset[bytes], partition_count: int) -> None:
+        moving = frozenset[int]()
         if self._assigned_for != (self._member, members, partition_count):
-            self._shared.pace.record_size(self._wake, len(members))
+            moving = self._served()
             self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
             self._assigned_for = self._member, members, partition_count
             for number in self._assigned & self.partitions.keys():
@@ -197,7 +221,11 @@ class Membership(PartitionSupervisor[StreamPartition]):
                     cancel_revocation(window)
                     self.changed.set()
 
-        self._assign(self._assigned, partial(self._new_partition, client), self._hold)
+        self._has_peers = len(members) > 1
+        self._assign(self._assigned | moving, partial(self._new_partition, client), self._hold)
+
+    def _served(self) -> frozenset[int]:
+        return frozenset(number for number, partition in self.partitions.items() if partition.window is not None)
 
     def _current_partition_count(self, previous: int) -> int:
         """Return the number of partitions as of the last heartbeat. Raises `BrokerUnavailable` if it has fallen."""
@@ -208,9 +236,8 @@ class Membership(PartitionSupervisor[StreamPartition]):
         return count
 
     async def _trim(self, trimmer: Trimmer) -> None:
-        owned = [number for number, partition in self.partitions.items() if partition.window is not None]
         try:
-            await trimmer.run(owned, self._groups)
+            await trimmer.run(sorted(self._served()), self._groups)
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # untrimmed entries do no harm
             logger.warning("cannot trim topic '%s'; retrying later: %s", self._topic, error_text(error))
 

@@ -9,7 +9,6 @@ from functools import partial
 
 from reliamq.runtime.sharing import Shared
 from reliamq_redis.consuming.assignment import ConsumerNames
-from reliamq_redis.consuming.pace import HeartbeatPace
 from reliamq_redis.consuming.watcher import StreamWatcher
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.pool import open_write_pool
@@ -61,7 +60,6 @@ class SharedResources:
 
     def __init__(self, settings: RedisSettings) -> None:
         self.names = ConsumerNames()
-        self.pace = HeartbeatPace()
         self.client = Shared(partial(_open_client, settings), replace_after_error=True)
         self.write_pool = Shared(partial(open_write_pool, settings, PERMISSION_PROBES), replace_after_error=True)
 

@@ -51,7 +51,15 @@ USED: dict[type, tuple[str, ...]] = {
         "member_id",
         "request_rejoin",
     ),
-    Fetcher: ("_in_flight", "_notify", "_records", "_update_fetch_positions", "_wait_consume_future", "error_future"),
+    Fetcher: (
+        "_in_flight",
+        "_notify",
+        "_prefetch_backoff",
+        "_records",
+        "_update_fetch_positions",
+        "_wait_consume_future",
+        "error_future",
+    ),
     PartitionRecords: ("_records",),
     FetchResult: ("_partition_records",),
     SubscriptionState: (

@@ -6,13 +6,15 @@ import asyncio
 import logging
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 
 from reliamq.runtime.draining import start_draining
-from reliamq.spi import Ack
+from reliamq.spi import Ack, GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming.membership import Membership
+from reliamq_kafka.consuming.read_ahead import ReadAhead
 from reliamq_kafka.wire.private import coordinator
 from tests.backends.kafka.conftest import PARTITIONS
 from tests.backends.kafka.test_membership import LEASE, publish, receive
@@ -77,7 +79,7 @@ async def test_a_partition_moves_when_its_long_job_ends_and_no_warning_is_logged
 
 
 @pytest.mark.full
-async def test_a_stopping_consumer_hands_over_all_partitions_before_it_leaves(backend, settings, topic, monkeypatch):
+async def test_a_stopping_consumer_hands_over_all_partitions_by_leaving(backend, settings, topic, monkeypatch):
     monkeypatch.setattr("reliamq_kafka.consuming.membership.HANDOVER_SECONDS", TIMEOUT_SECONDS)
     async with AsyncExitStack() as stack:
         first, second = [await stack.enter_async_context(backend.subscription(topic, "g", lease=LEASE)) for _ in "ab"]
@@ -89,7 +91,65 @@ async def test_a_stopping_consumer_hands_over_all_partitions_before_it_leaves(ba
         await publish(settings, topic, COUNT)
 
         assert len({partition_of(delivery) for delivery in await receive(second, COUNT)}) == PARTITIONS
-        assert first.joined
+        await eventually(lambda: not first.joined)
+
+
+async def test_partitions_are_served_until_the_delay_of_their_move_has_passed(backend, settings, topic, monkeypatch):
+    monkeypatch.setattr("reliamq_kafka.consuming.cooperation.random.uniform", lambda *_: 3600.0)
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(backend.subscription(topic, "g", lease=LEASE)) for _ in "ab"]
+        await join(first)
+        await join(second)
+        await eventually(lambda: first._membership._listener.has_delayed_moves)
+
+        await publish(settings, topic, COUNT)
+
+        assert len({partition_of(delivery) for delivery in await receive(first, COUNT)}) == PARTITIONS
+
+
+async def test_a_new_owner_reads_each_anchor_once(backend, settings, topic, monkeypatch):
+    await publish(settings, topic, COUNT)
+    async with backend.subscription(topic, "g", lease=LEASE) as first:
+        await first.settle([Ack(delivery) for delivery in await receive(first, COUNT)])
+
+    check_again = AsyncMock(return_value=False)
+    monkeypatch.setattr("reliamq_kafka.wire.truncation.has_lost", check_again)
+    monkeypatch.setattr("reliamq_kafka.wire.truncation.MAX_GAP_SECONDS", TIMEOUT_SECONDS)
+    await publish(settings, topic, COUNT)
+    async with backend.subscription(topic, "g", lease=LEASE) as second:
+        await receive(second, COUNT)
+
+    check_again.assert_not_called()
+
+
+@pytest.mark.full
+async def test_a_late_poll_leaves_no_partition_out_of_the_next_fetch(backend, settings, topic, monkeypatch):
+    monkeypatch.setattr("reliamq_kafka.wire.private.fetching.PREFETCH_BACKOFF_SECONDS", TIMEOUT_SECONDS)
+    poll = Membership._poll
+    fetch = ReadAhead.fetch
+    incomplete = []
+
+    async def poll_late(membership, consumer, read_ahead):
+        await asyncio.sleep(0.3)
+        return await poll(membership, consumer, read_ahead)
+
+    async def record_fetch(read_ahead, broker, request):
+        if unpolled := read_ahead._consumer.buffer.keys() & read_ahead._fetches._led_by(broker):
+            incomplete.append(unpolled)
+        return await fetch(read_ahead, broker, request)
+
+    monkeypatch.setattr(Membership, "_poll", poll_late)
+    monkeypatch.setattr(ReadAhead, "fetch", record_fetch)
+    wide_topic = f"{topic}-wide"  # each broker leads several partitions
+    async with backend.storage() as storage:
+        await storage.declare([TopicSpec(wide_topic, (GroupSpec("g"),), partitions=3 * PARTITIONS)])
+
+    async with backend.subscription(wide_topic, "g", lease=LEASE) as consumer:
+        for _ in range(3):
+            await publish(settings, wide_topic, 1)
+            await consumer.settle([Ack(delivery) for delivery in await receive(consumer, 1)])
+
+    assert incomplete == []
 
 
 @pytest.fixture

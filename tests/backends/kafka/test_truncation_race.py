@@ -26,7 +26,7 @@ async def test_a_record_that_is_fetched_after_the_log_end_was_read_causes_no_los
     vars(membership).update(_admin=admin, _detector=detector, _topic="orders", _group="g", _new_window=Mock())
     membership._report_truncation = Mock()
 
-    opened = await membership._open_windows([0], {0: (5, "")})
+    opened = await membership._open_windows(AsyncMock(), [0], {0: (5, "")})
 
     assert list(opened) == [0]
     membership._report_truncation.assert_not_called()

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from reliamq.runtime.draining import start_draining
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import GroupSpec, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
@@ -31,6 +32,7 @@ async def backend(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) ->
     """The waits of a handover do not time out, so that a slow machine changes no count."""
     for limit in (
         "handovers.MAX_HANDOVER_SECONDS",
+        "membership.HANDOVER_SECONDS",
         "membership.MAX_DISCOVERY_SECONDS",
         "partition.RELEASE_GRACE_SECONDS",
         "partition.SUCCESSOR_SECONDS",
@@ -126,18 +128,44 @@ async def test_a_partition_serves_during_its_handover_delay_unless_its_worker_st
             await claims.wait_until_served(2 * PARTITIONS)
 
 
+async def test_a_stopping_worker_serves_until_the_next_owners_wait(
+    rabbitmq: RabbitmqCluster, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claims = Claims(monkeypatch)
+
+    async with consuming(backend, TOPICS) as handled:
+        await claims.wait_until_served(PARTITIONS)
+        memberships = {partition._presence for partition in claims.all}
+        claims.allowed.clear()
+
+        async with consuming(new_backend(rabbitmq), TOPICS):
+            await eventually(lambda: len(claims.all) >= PARTITIONS * 3 // 2)
+            draining = asyncio.gather(*map(start_draining, memberships))
+            await eventually(lambda: len(claims.all) >= 2 * PARTITIONS)
+            await publish(backend, TOPICS)
+            await eventually(lambda: len(handled) == len(TOPICS))
+            assert not draining.done()
+
+            claims.allowed.set()
+            await draining
+            await claims.wait_until_served(2 * PARTITIONS)
+
+
 async def test_members_answer_a_new_worker_in_its_own_queue(
     rabbitmq: RabbitmqCluster, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Answers on the group's exchange would grow with the square of the number of workers."""
     claims = Claims(monkeypatch)
     answered: set[str] = set()
+    broadcasts: list[MemberList] = []
     handle = MemberList._handle_message
 
     def record_answer(members: MemberList, received: Received) -> None:
         if received.routing_key.startswith(QUEUE_PREFIX):
             answered.add(received.routing_key)
-        handle(members, received)
+        with monkeypatch.context() as patches:
+            patches.setattr(members, "request_heartbeat", lambda: broadcasts.append(members))
+            handle(members, received)
 
     monkeypatch.setattr(MemberList, "_handle_message", record_answer)
     async with consuming(backend, TOPICS):
@@ -147,6 +175,7 @@ async def test_members_answer_a_new_worker_in_its_own_queue(
             await claims.wait_until_served(PARTITIONS * 3 // 2)
 
     assert answered
+    assert broadcasts == []
 
 
 @pytest.mark.full

@@ -142,11 +142,20 @@ async def test_the_only_relay_stops_without_waiting_for_a_successor(postgresql_u
 @pytest.mark.full
 async def test_the_last_relay_stops_without_a_successor(postgresql_url, broker, monkeypatch):
     monkeypatch.setattr("reliamq.outbox.standby.election.HANDOVER_ROUNDS", 100_000)
+    answers = []
+    longest_held_seconds = RelayLocks.longest_held_seconds
 
-    async with AsyncExitStack() as stack:
-        await start(stack, Host(postgresql_url, broker), Host(postgresql_url, broker))
-        await wait_for_sessions(postgresql_url, SESSION_NAME, 2)
+    async def record_answer(locks):
+        answers.append(await longest_held_seconds(locks))
+        return answers[-1]
 
+    monkeypatch.setattr(RelayLocks, "longest_held_seconds", record_answer)
+    monkeypatch.setattr(RelayLocks, "has_peers", property(lambda _: True, lambda *_: None), raising=False)
+
+    async with Host(postgresql_url, broker).serving():
+        await wait_for_sessions(postgresql_url, SESSION_NAME, 1)
+
+    assert set(answers) == {None}
     await wait_for_count(postgresql_url, SESSIONS, 0)
 
 

@@ -98,7 +98,7 @@ class CheckpointMonitor:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Monitor during the block. After a clean exit, write a final checkpoint for the next worker."""
-        async with background_tasks(self.run(), name="reliamq checkpoints"):
+        async with background_tasks(self.run(after_joining=True), name="reliamq checkpoints"):
             yield
             await self.finish()
 
@@ -126,14 +126,15 @@ class CheckpointMonitor:
             except Exception as error:  # the previous checkpoint stays valid
                 logger.info("cannot write the last checkpoint: %s", summarize_error(error))
 
-    async def run(self) -> None:
-        """Monitor until cancelled."""
+    async def run(self, *, after_joining: bool = False) -> None:
+        """Monitor until cancelled. With `after_joining`, the first check may wait briefly for a worker's consumers."""
         backoff = RetryDelay(first=0.5, ceiling=5.0)
         while True:
             try:
                 await require_checked(self._backend)
                 async with self._backend.checkpoints() as self._broker:
-                    await self._wait_for_consumers()
+                    if after_joining:
+                        await self._wait_for_consumers()
                     previous = 0.0  # one slow check may be a startup or a failover
                     while True:
                         started = time.monotonic()

@@ -167,6 +167,12 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
             self.__has_fetched.remove(broker)
             await self.__send_unchanged(broker, ApiVersionRequest())
 
+    async def connect(self, broker: int) -> object | None:
+        """Open the connection for fetches from a broker, and return it for comparison by identity, or None."""
+        await self._client.ready(broker)
+        connection: object = self._client._conns.get((broker, ConnectionGroup.DEFAULT))
+        return connection
+
     def disconnect(self, broker: int) -> None:
         """Close the connection for fetches from a broker. The next fetch opens a new one."""
         if (connection := self._client._conns.get((broker, ConnectionGroup.DEFAULT))) is not None:

@@ -15,10 +15,13 @@ __all__ = [
     "FetchBuffer",
     "FetchedPartition",
     "check_fetching",
+    "fetch_after_polls",
     "known_positions",
     "observe_offset_resets",
     "wake_after_requests",
 ]
+
+PREFETCH_BACKOFF_SECONDS = 1.0
 
 
 class FetchedPartition(NamedTuple):
@@ -87,6 +90,13 @@ def wake_after_requests(consumer: AIOKafkaConsumer) -> None:
             fetching._notify(fetching._wait_consume_future)
 
     fetching._in_flight = BusyBrokers(fetching._in_flight)
+
+
+def fetch_after_polls(consumer: AIOKafkaConsumer) -> None:
+    """Make the next fetch of a started consumer wait until the last response is polled, even in a busy process."""
+    # After 0.1 s, aiokafka would leave out the partitions with unpolled records. They are the active ones, and would
+    # have to wait until the broker ends that fetch.
+    consumer._fetcher._prefetch_backoff = PREFETCH_BACKOFF_SECONDS
 
 
 def check_fetching(consumer: AIOKafkaConsumer) -> None:
