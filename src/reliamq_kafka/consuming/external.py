@@ -171,4 +171,4 @@ class ExternalMembership(Membership):
         """Log the records that retention deleted before this consumer read them. `start` is the log start offset."""
         window = self.windows.get(number)
         if window is not None and not self.rebalancing and window.position < start:
-            self._log_removed(number, window.position, start)
+            self._starts.log_removed(number, window.position, start)

@@ -14,12 +14,11 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 
 from aiokafka import TopicPartition
-from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
+from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.parts._revocation import (
     LONG_JOB_SECONDS,
@@ -31,7 +30,6 @@ from reliamq.parts._revocation import (
     revoke,
 )
 from reliamq.parts.closing import close_in_time
-from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import IDLE_SECONDS, Presence
 from reliamq.parts.window import Entry
@@ -39,19 +37,17 @@ from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_kafka.catalog.deletions import read_deletions
-from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
+from reliamq_kafka.catalog.groups import DeletedGroup
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
 from reliamq_kafka.consuming.cooperation import Claim
 from reliamq_kafka.consuming.listener import Listener
 from reliamq_kafka.consuming.quiet import QuietFetches
 from reliamq_kafka.consuming.read_ahead import ReadAhead
+from reliamq_kafka.consuming.starts import StartFinder
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, Log, group_id
-from reliamq_kafka.wire.anchors import Anchor
-from reliamq_kafka.wire.concurrency import map_concurrently
-from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
+from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.group_consumers import (
     call_with_timeout,
     check_rebalance_time,
@@ -72,10 +68,10 @@ from reliamq_kafka.wire.private.coordinator import (
     suspend_polls,
 )
 from reliamq_kafka.wire.private.fetching import fetch_after_polls, known_positions
-from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
+from reliamq_kafka.wire.progress import PartitionProgress
 from reliamq_kafka.wire.records import Record
 from reliamq_kafka.wire.shared_fetch import WAIT_SECONDS
-from reliamq_kafka.wire.truncation import Check, TruncationDetector
+from reliamq_kafka.wire.truncation import TruncationDetector
 
 __all__ = ["Membership"]
 
@@ -101,16 +97,6 @@ REVOKE_FRACTION = 0.8
 """The fraction of the rebalance timeout that running handlers get. The rest is for the last commit and rejoining."""
 UNREADY_SESSIONS = 2
 """After this many session timeouts without an answer to a heartbeat, the worker is not ready."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Opened:
-    """A partition's new window, with the anchor of its position and the commit from which it was made."""
-
-    window: PartitionWindow
-    anchor: Anchor | None
-    commit: tuple[int, str] | None
-    check: Check | None = None
 
 
 class Membership(Presence):
@@ -139,6 +125,7 @@ class Membership(Presence):
         self._workload = workload
         self.windows: dict[int, PartitionWindow] = {}
         self._detector = TruncationDetector(admin, topic)
+        self._starts = StartFinder(admin, settings, topic, self._group, self._detector)
         self.commits = OffsetCommitter(
             admin, settings, topic, self._group, self.windows, anchor=self._detector.anchor, reopen=self._reopen
         )
@@ -325,7 +312,7 @@ class Membership(Presence):
 
     def _restart_partition(self, number: int, offset: int) -> PartitionWindow:
         """Restart a truncated partition at `offset`, and return its new window."""
-        self._report_truncation(number, self.windows[number].position, offset)
+        self._starts.report_truncation(number, self.windows[number].position, offset)
         self._detector.follow(number, None)
         # The old window would skip the new records up to its old position.
         window = self._new_window(number, PartitionProgress(offset, offset, offset))
@@ -525,11 +512,11 @@ class Membership(Presence):
         commits = await self._admin.commits(self._group, self._topic, numbers, stable=True) if numbers else {}
         # The stored commit is still this consumer's own, so these windows are up to date.
         retained = {number for number in numbers if self.commits.wrote(number, commits.get(number))}
-        opened = await self._open_windows(consumer, set(numbers) - retained, commits)
+        starts = await self._starts.find(consumer, set(numbers) - retained, commits)
         if self._unopened is not unopened or (self.rebalancing and generation != generation_of(consumer)):  # outdated
             return
 
-        windows = {number: partition.window for number, partition in opened.items()}
+        windows = {number: self._new_window(number, start.progress) for number, start in starts.items()}
         if self.rebalancing:  # this is the assignment after an eager rebalance
             self._drop([number for number in self.windows if number not in retained])
             # If such a partition came back much later, its old anchor would report a loss that is long repaired.
@@ -540,9 +527,9 @@ class Membership(Presence):
             with suppress(IllegalStateError):  # the partition is being reassigned
                 consumer.seek(TopicPartition(self._topic, number), window.position)
                 self.windows[number] = window
-                if number in opened:
-                    self._detector.follow(number, opened[number].anchor, opened[number].check)
-                    self.commits.expect(number, opened[number].commit, connection)
+                if start := starts.get(number):
+                    self._detector.follow(number, start.anchor, start.check)
+                    self.commits.expect(number, start.commit, connection)
 
         # Partitions without a leader are retried later.
         self._unopened = [number for number in unopened if number not in self.windows] or None
@@ -562,124 +549,8 @@ class Membership(Presence):
         self.rebalancing = False
         self.commits.resume(generation)
 
-    async def _open_windows(
-        self, consumer: Consumer, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]
-    ) -> dict[int, _Opened]:
-        """Return new windows for those partitions that have a leader, starting at the group's commits."""
-        if not numbers:
-            return {}
-
-        # Fetching continues meanwhile. An anchor that is newer than the log's end offset would look like a truncation.
-        fetched = {number: self._detector.anchor(number) for number in numbers}
-        began_at = time.monotonic()
-        logs = await self._admin.logs(self._topic, numbers)
-        group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
-
-        opened = {}
-
-        async def open_window(log: Log) -> None:
-            try:
-                check = Check(await consumer.connect(log.leader), began_at)
-                partition = await self._open(log, commits.get(log.partition), fetched[log.partition], group)
-                opened[log.partition] = replace(partition, check=check)
-            except KafkaError as error:
-                if not error.retriable and not isinstance(error, OffsetOutOfRangeError):
-                    raise
-                logger.info("group %s: cannot read partition %d yet; retrying: %r", self._group, log.partition, error)
-
-        await map_concurrently(open_window, logs)
-        return opened
-
-    async def _open(
-        self, log: Log, commit: tuple[int, str] | None, last_fetched: Anchor | None, group: DeclaredGroup | None
-    ) -> _Opened:
-        """Make a partition's window. If the log was truncated, the window starts where the log diverges."""
-        anchor = None if commit is None else anchor_of(*commit)
-        divergence = await self._find_divergence(log, anchor)
-
-        if divergence is None and last_fetched != anchor:
-            # A commit with an intact anchor is valid even if later records are lost, as after a restore.
-            later_divergence = await self._find_divergence(log, last_fetched)
-            divergence = later_divergence if anchor is None else None
-
-        if divergence is None:
-            progress = self._progress_of(log.partition, commit, log.first, log.end, group)
-        else:
-            offset = log.first if commit is None else max(log.first, min(commit[0], divergence.offset))
-            progress = PartitionProgress(offset, offset, offset)
-            anchor = None
-
-        anchor = anchor or await anchor_before(self._admin, log, progress.known)
-        return _Opened(self._new_window(log.partition, progress), anchor, commit)
-
-    async def _find_divergence(self, log: Log, anchor: Anchor | None) -> Divergence | None:
-        divergence = await find_divergence(self._admin, log, anchor)
-        if anchor is not None and divergence is not None:
-            self._report_truncation(log.partition, anchor.offset + 1, divergence.offset, divergence.since)
-        return divergence
-
-    def _report_truncation(self, partition: int, reached: int, resumed: int, since: float | None = None) -> None:
-        evidence = (
-            f"group {self._group} had read partition {partition} up to offset {reached}, but the log was truncated or "
-            f"replaced; its records from offset {resumed} on are delivered again"
-        )
-        report_data_loss(logger, f"topic '{self._topic}'", evidence, since=since)
-
     def _new_window(self, number: int, progress: PartitionProgress) -> PartitionWindow:
         return PartitionWindow(self._name, progress, now(), number, self.settled)
-
-    async def _find_declaration(self) -> DeclaredGroup | None:
-        declared = await GroupTable(self._admin, self._settings).of(self._topic)
-        return next((group for group in declared if group.id == self._group), None)
-
-    def _progress_of(
-        self, partition: int, commit: tuple[int, str] | None, start: int, end: int, group: DeclaredGroup | None
-    ) -> PartitionProgress:
-        """Return the progress from which a partition's window starts.
-
-        Args:
-            partition: The number of the partition.
-            commit: The committed offset and metadata, if any.
-            start: The log start offset.
-            end: The high watermark.
-            group: The group's declaration, which gives the starting offset if there is no commit.
-        """
-        if commit is None:
-            offset = start if group is None else group.start_offset(partition, start, end)
-            is_expected = group is not None and group.is_added(partition) and start == 0
-            logger.log(
-                logging.DEBUG if is_expected else logging.ERROR,
-                "group %s has no committed offset on partition %d and starts at %d; messages may be redelivered",
-                self._group,
-                partition,
-                offset,
-            )
-            return PartitionProgress(offset, offset, offset)
-
-        offset, metadata = commit
-        reached = finished_end(offset, metadata)
-        if offset < start:
-            # Either trimming raced with the group's declaration, which loses nothing, or an administrator deleted them.
-            self._log_removed(partition, offset, start)
-            return PartitionProgress(start, start, start)
-        if reached > end:
-            first, limit = (offset, end) if offset <= end else (start, start)
-            self._report_truncation(partition, reached, first)
-            return PartitionProgress(first, first, limit)
-
-        progress = decode(offset, metadata) or PartitionProgress(offset, offset, offset)
-        # The previous owner cannot have delivered records that do not exist yet, so they need not run one at a time.
-        return replace(progress, limit=min(progress.limit, end))
-
-    def _log_removed(self, partition: int, offset: int, start: int) -> None:
-        """Log that the log start offset, `start`, is past the group's position, `offset`."""
-        logger.error(
-            "group %s, partition %d: the records from %d to %d were removed before the group consumed them",
-            self._group,
-            partition,
-            offset,
-            start - 1,
-        )
 
     def _drop(self, partitions: Collection[int]) -> None:
         for number in partitions:

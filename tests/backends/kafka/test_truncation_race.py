@@ -4,7 +4,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from reliamq_kafka.consuming.membership import Membership
+from reliamq_kafka.consuming.starts import StartFinder
 from reliamq_kafka.wire.admin import Log
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.truncation import TruncationDetector
@@ -22,11 +22,10 @@ async def test_a_record_that_is_fetched_after_the_log_end_was_read_causes_no_los
     admin.logs = read_log_end_and_then_fetch
 
     # A real cluster cannot be made to interleave the two responses in this order.
-    membership = Membership.__new__(Membership)
-    vars(membership).update(_admin=admin, _detector=detector, _topic="orders", _group="g", _new_window=Mock())
-    membership._report_truncation = Mock()
+    finder = StartFinder(admin, Mock(), "orders", "g", detector)
+    finder.report_truncation = Mock()
 
-    opened = await membership._open_windows(AsyncMock(), [0], {0: (5, "")})
+    starts = await finder.find(AsyncMock(), [0], {0: (5, "")})
 
-    assert list(opened) == [0]
-    membership._report_truncation.assert_not_called()
+    assert list(starts) == [0]
+    finder.report_truncation.assert_not_called()
