@@ -51,6 +51,7 @@ messages at a time from each, and writes those together.
 """
 RESERVED_HEADER_BYTES = 32 * 1024
 """Header space that is reserved for dead-letter metadata. With small frames, a quarter of the space is reserved."""
+UNSENT = "not sent: the broker did not accept it in time"
 NOT_FOUND = 404
 REJECTION_BY_REPLY_CODE = {
     403: RejectionReason.REFUSED,
@@ -118,8 +119,8 @@ class RabbitmqPublisher:
 
         # The broker does not say which message made it close the channel. Resending each on its own channel finds out.
         if channel.close_code in REJECTION_BY_REPLY_CODE:
-            in_doubt = {index: message for index, message in messages.items() if isinstance(outcomes[index], InDoubt)}
-            outcomes |= await self._send_individually(channel.owner, in_doubt, deadline)
+            affected = {index: message for index, message in messages.items() if _may_be_affected(outcomes[index])}
+            outcomes |= await self._send_individually(channel.owner, affected, deadline)
         return outcomes
 
     async def _send_by_topic(
@@ -144,17 +145,18 @@ class RabbitmqPublisher:
     ) -> Mapping[int, Outcome]:
         """Resend each message on its own channel, and return the outcomes that replace the earlier ones."""
         outcomes: dict[int, Outcome] = {}
-        with suppress(BrokerUnavailable, *CLIENT_ERRORS):  # the remaining messages stay in doubt
+        with suppress(BrokerUnavailable, *CLIENT_ERRORS):  # the remaining messages keep their outcomes
             for index, message in messages.items():
                 async with (
                     asyncio.timeout(max(0.0, deadline - time.monotonic())),
                     temporary_channel(connection, self._settings, confirms=True) as channel,
                 ):
+                    outcomes[index] = InDoubt(message.id, "sent again, but not confirmed")
                     resent, _ = await self._send(channel, {index: message}, deadline, alone=True)
                     outcome = resent[index]
-                    # A message that could not be resent stays in doubt, because the first attempt may have been stored
-                    if not isinstance(outcome, Rejection) or outcome.reason.judges_message:
-                        outcomes[index] = outcome
+                    outcomes[index] = outcome
+                    if isinstance(outcome, Rejection) and not outcome.reason.judges_message:
+                        del outcomes[index]  # it was not resent, but the first attempt may have been stored
         return outcomes
 
     async def _send(
@@ -206,7 +208,7 @@ class RabbitmqPublisher:
         if result is PublishResult.RETURNED or (alone and channel.close_code == NOT_FOUND):
             return _unroutable(message, self._external.get(message.topic))
         if result is PublishResult.UNSENT:
-            return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker did not accept it in time")
+            return Rejection(message.id, RejectionReason.UNAVAILABLE, UNSENT)
         if result is PublishResult.REFUSED:
             why = "the broker could not store it in every queue (basic.nack); it may be in some"
             return InDoubt(message.id, why)
@@ -216,6 +218,11 @@ class RabbitmqPublisher:
             cause = permission_error(self._settings, str(channel.lost))
             return Rejection(message.id, reason, f"the broker rejected it: {channel.lost}", cause)
         return InDoubt(message.id, f"sent but not confirmed: {channel.lost or 'no publisher confirm in time'}")
+
+
+def _may_be_affected(outcome: Outcome) -> bool:
+    """Return whether an outcome may be due to another message that has closed the channel."""
+    return isinstance(outcome, InDoubt) or (isinstance(outcome, Rejection) and outcome.detail == UNSENT)
 
 
 def _channel_of(message: Message) -> int:

@@ -29,7 +29,7 @@ from reliamq_rabbitmq.catalog.facts import lock_topic
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.channel import PublishResult
+from reliamq_rabbitmq.wire.channel import Channel, PublishResult
 from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing
 from tests.backends.rabbitmq.conftest import (
@@ -175,10 +175,19 @@ async def test_a_deleted_exchange_fails_no_message_of_another_topic(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("is_late", [False, True], ids=["sent-together", "sent-after-the-close"])
 async def test_a_missing_write_permission_fails_no_message_of_another_topic(
-    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P2: the broker closes the channel without identifying the message."""
+    publish = Channel.publish
+
+    async def publish_late(channel, batch, **options):
+        if is_late and len(batch) > 1 and batch[0].exchange == topic:
+            await eventually(lambda: channel.lost)
+        return await publish(channel, batch, **options)
+
+    monkeypatch.setattr(Channel, "publish", publish_late)
     forbidden = await declare(settings, "g")
     batch = [message(forbidden if number % 5 == 2 else topic, f"{number}") for number in range(20)]
     async with (
