@@ -101,8 +101,10 @@ class Member(Presence):
         return BrokerUnavailable(self._url, f"{what}: {str(error).removeprefix(f'{self._url}: ')}")
 
     async def join(self) -> None:
-        await self._read_declaration()
-        await self._sync_clock()
+        while not await self._prepare():
+            await self._ticker.wait(self._interval)
+            if self.is_idle():
+                return
 
         try:
             async with background_tasks(self.ownership.commit_changes(), self._trim_periodically()):
@@ -114,6 +116,16 @@ class Member(Presence):
         finally:
             self._balance.forget(self._place)
             await run_shielded(self._leave())
+
+    async def _prepare(self) -> bool:
+        """Return False in an outage. That is retried like a heartbeat, because a backoff would outlast it (C17)."""
+        try:
+            await self._read_declaration()
+            await self._sync_clock()
+        except BrokerUnavailable as error:
+            self.fail(self.label, error)
+            return False
+        return True
 
     async def _read_declaration(self) -> None:
         await self._redeclare()

@@ -328,3 +328,23 @@ async def test_a_lease_of_zero_is_refused(connect: Connect) -> None:
     with pytest.raises(ConfigurationError, match="the lease must be greater than zero"):
         async with connect().subscription("orders", "g", lease=timedelta(0)):
             pass
+
+
+@pytest.mark.parametrize("seconds", [8, 30, 100])
+async def test_a_consumer_that_starts_in_an_outage_joins_at_the_first_heartbeat_after_it(
+    connect: Connect, seconds: int
+) -> None:
+    """C17"""
+    stage = Stage(connect)
+    await stage.declare("g")
+    ends_at = time.monotonic() + seconds
+
+    def outage(operation: str, _: tuple) -> Fault | None:
+        return Fault.LOST_REQUEST if operation == "measure" and time.monotonic() < ends_at else None
+
+    async with connect(outage).subscription(stage.topic, "g", lease=LEASE) as subscription:
+        while not subscription.joined:
+            with suppress(BrokerUnavailable):
+                await subscription.receive(1, max_bytes=1000, wait=timedelta(seconds=0.1))
+
+        assert 0 <= time.monotonic() - ends_at < 1.5
