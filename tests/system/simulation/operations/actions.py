@@ -28,6 +28,7 @@ class Actions:
         self._run = system.terminal.run
         self._random = random.Random(f"actions {seed}")
         self._numbers = itertools.count(2)
+        self._restored: list[Service] = []
 
     async def deploy(self, service: Service) -> bool:
         """Deploy the release that was rolled back, or else a new one, in which billing also handles refunds."""
@@ -56,6 +57,10 @@ class Actions:
         return await service.roll_back(self._random.uniform(0, 3))
 
     async def rename(self, service: Service) -> bool:
+        """Rename the group, unless the recovery from a restore of its database is unfinished."""
+        if service in self._restored and not await recovery.verify(self._system, service.peer):
+            return False
+
         old = service.release.group
         new = f"{old.partition('-')[0]}-{next(self._numbers)}"
         line = f"groups rename {old} {new}"
@@ -126,6 +131,7 @@ class Actions:
             service.database.restore()
         service.database.advance_sequences()
         service.groups.note_restore()
+        self._restored.append(service)
 
         await service.roll_out()
         return await self.repair(service.peer)
