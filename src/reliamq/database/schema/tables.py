@@ -104,6 +104,11 @@ def absent_tables(connection: Connection, tables: Sequence[Table]) -> list[Table
 
 def are_complete(connection: Connection, tables: Sequence[Table], optional_indexes: Collection[Index]) -> bool:
     """Return whether `create_missing_tables` would accept these tables as they are. This takes no lock."""
+    if connection.dialect.name in MYSQL:  # it refuses to list the tables of a missing schema
+        schemas = {schema for table in tables if (schema := connection.schema_for_object(table))}
+        if not all(map(inspect(connection).has_schema, schemas)):
+            return False
+
     if connection.dialect.name != "postgresql" and absent_tables(connection, tables):
         return False
 
