@@ -36,7 +36,7 @@ from reliamq_rabbitmq.wire.channel import DIRECT_REPLY_TO, Channel, ConnectionLo
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, close, connect, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, Properties, header_table
-from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, JSON, MAX_RECORDS
+from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, JSON, MAX_RECORDS, publish_when_running
 from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["RabbitmqMetadata", "open_metadata"]
@@ -51,6 +51,9 @@ ACTIVATION_SECONDS = 0.02
 """After this long without a delivery, another consumer is probably active, or the queue is empty."""
 REWRITE_SECONDS = 60.0
 """A reader rewrites a snapshot of this age, because a queue cannot truncate its Raft log past its oldest message."""
+
+_missing_queues: set[tuple[tuple[str, ...], str]] = set()
+"""The servers and virtual hosts on which this process has last found no queue. Another may be creating it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +213,10 @@ def _record(token: str, body: bytes, properties: Properties | None = None) -> Ou
 async def _publish(channel: Channel, record: Outgoing, seconds: float) -> PublishResult:
     """Publish a record. The result is CONFIRMED, or RETURNED if there is no queue."""
     (result,) = await channel.publish([record], deadline=time.monotonic() + seconds)
+    return await _check_result(channel, result)
+
+
+async def _check_result(channel: Channel, result: PublishResult) -> PublishResult:
     if result not in (PublishResult.CONFIRMED, PublishResult.RETURNED):
         reason = "a memory or disk alarm blocks publishing" if await channel.is_blocked() else result.value
         raise ConnectionLost(f"queue '{METADATA}' did not confirm a record: {channel.lost or reason}")
@@ -225,7 +232,7 @@ class RabbitmqMetadata:
             update={"heartbeat_seconds": heartbeat, "credential_source": settings.credential_source}
         )
         self._connection: Connection | None = None
-        self._was_missing = False
+        self._address = settings.servers, settings.virtual_host
 
     async def read(self) -> Mapping[str, MetadataEntry]:
         async def entries_of(session: _Session) -> Mapping[str, MetadataEntry]:
@@ -252,7 +259,7 @@ class RabbitmqMetadata:
         async with self._connected("writing the metadata") as connection:
             is_stored = await self._run(connection, store, is_outdated)
             if is_stored is None and not revision:
-                if self._was_missing:
+                if self._address in _missing_queues:
                     async with open_topology(connection, self._settings) as topology:
                         await topology.declare_journal(METADATA)
                 await wait_for_other_nodes(connection)  # a node that does not know the queue would report no entries
@@ -275,9 +282,9 @@ class RabbitmqMetadata:
         """Run an operation as the active consumer, or on a reply. Return None if the queue does not exist."""
         async with temporary_channel(connection, self._settings, confirms=True) as channel:
             # The broker logs an error for each attempt to consume a missing queue, but not for an unroutable message
-            if self._was_missing:
-                result = await _publish(channel, _record("", b""), self._settings.request_timeout_seconds)
-                if result is PublishResult.RETURNED:
+            if self._address in _missing_queues:
+                result = await publish_when_running(channel, _record("", b""), self._settings.request_timeout_seconds)
+                if await _check_result(channel, result) is PublishResult.RETURNED:
                     return None
 
             session = _Session(channel, self._settings, accepts_reply)
@@ -286,10 +293,10 @@ class RabbitmqMetadata:
             except ChannelNotFoundEntity as error:
                 if NO_QUEUE not in str(error):
                     raise
-                self._was_missing = True
+                _missing_queues.add(self._address)
                 return None
 
-            self._was_missing = False
+            _missing_queues.discard(self._address)
             outcome = await operation(session)
             if session.is_active:
                 await session.compact()

@@ -198,3 +198,18 @@ async def test_the_metadata_survives_the_loss_of_its_leader(
         return False
 
     await eventually(is_read_unchanged)
+
+
+async def test_a_process_that_has_missed_the_queue_consumes_it_only_once_it_is_running(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """RabbitMQ closes a connection that consumes from a queue while another process is still creating it."""
+    with rabbitmq.isolated() as empty:
+        assert await read_values(empty) == {}
+
+        with monkeypatch.context() as patches:
+            patches.setattr(module._Session, "open", lambda _: pytest.fail("it consumes without a probe"))
+            assert await read_values(empty) == {}
+
+        await write(empty, "name", b"value")
+        assert await read_values(empty) == {"name": b"value"}
