@@ -109,7 +109,7 @@ async def test_a_timeout_that_is_set_between_a_restore_and_its_detection_is_not_
 
     service = create_service(tmp_path, database.url)
     with monkeypatch.context() as undetected:
-        undetected.setattr(CheckpointMonitor, "run", lambda monitor: anyio.sleep_forever())
+        undetected.setattr(CheckpointMonitor, "run", lambda monitor, **_: anyio.sleep_forever())
         await service.send(["order-2"], Order(account="eve"))
         await service.work()
 
