@@ -23,8 +23,8 @@ def private_names(path: Path) -> Iterator[tuple[str, str]]:
 
 
 def test_the_private_client_api_exists_and_is_used_in_only_one_module() -> None:
-    others = {name for path in SOURCE.rglob("*.py") for name in private_names(path) if name[0] != "self"}
-    assert others == set()
+    owners = {owner for path in SOURCE.rglob("*.py") for owner, _ in private_names(path)}
+    assert owners <= {"self", "super()"}
     assert set(private_names(CLIENT)) == {("self", "_writer")}
 
     connection = SSLConnection()

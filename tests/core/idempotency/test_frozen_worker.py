@@ -1,7 +1,8 @@
 """The open transactions of a frozen worker delay only the keys that they have locked (C3)."""
 
 import signal
-from contextlib import AsyncExitStack
+import sqlite3
+from contextlib import AsyncExitStack, closing
 from datetime import timedelta
 
 import anyio
@@ -67,7 +68,10 @@ async def test_the_other_worker_handles_all_keys_that_are_not_locked(engine, dat
         await publish("deposits", range(100))
         async with halting_process(work, broker, database, kind, 1.0) as frozen, AsyncExitStack() as other:
             await eventually(has_locked_many)  # it has no connection left for a further statement
-            frozen.send_signal(signal.SIGSTOP)
+            with closing(sqlite3.connect(tmp_path / "broker.db", timeout=TIMEOUT_SECONDS)) as connection:
+                connection.execute("BEGIN IMMEDIATE")  # frozen with this lock, it would block the whole broker
+                frozen.send_signal(signal.SIGSTOP)
+                await anyio.sleep(0.1)  # until the signal has stopped all its threads
             locked = await locked_accounts()
             free = everything - (set(range(100)) if kind == "batch" else locked)  # a batch locks all its ids at once
 
