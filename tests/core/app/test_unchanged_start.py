@@ -64,15 +64,16 @@ async def test_it_makes_few_requests_to_postgresql(broker: str) -> None:
     assert counts.requests <= 50
 
 
-async def test_its_round_trips_to_redis_are_shared_by_the_topics(postgresql_url: str, redis_pair) -> None:
+@pytest.mark.xdist_group("redis")
+async def test_its_round_trips_to_redis_are_shared_by_the_topics(postgresql_url: str, redis) -> None:
     names = new_topics(30)
-    await open_once(redis_pair.url, postgresql_url, names)
-    ports = redis_pair.ports[redis_pair.primary]
+    await open_once(redis.url, postgresql_url, names)
+    ports = redis.ports[redis.primary]
     counts = RoundTrips()
 
     with CountingProxy(ports.proxied, ports.plain, counts) as proxy:
         proxy.delay(0.005)
-        await open_once(redis_pair.proxied_url, postgresql_url, names)
+        await open_once(redis.proxied_url, postgresql_url, names)
 
     assert counts.sequential <= 60
 
