@@ -19,6 +19,7 @@ from reliamq import ConfigurationError, FencingToken, Reliamq, Settings, Topic, 
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.durability.audit import audit_database
 from reliamq.durability.audit.database import TABLES
+from reliamq.operations.declaration import find_missing_tables
 from reliamq.outbox.target import configured_settings
 from reliamq.outbox.wakeup import Wakeup, listening, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
@@ -69,6 +70,13 @@ async def quoted_tables(url: str) -> AsyncIterator[TableSettings]:
     yield TableSettings(prefix="", schema=schema)
     if url.startswith(("mysql", "mariadb")):
         await sql(url, f"DROP DATABASE IF EXISTS `{schema}`")
+
+
+@pytest.mark.full
+async def test_the_tables_of_a_missing_schema_are_reported_as_missing(url: str, quoted_tables: TableSettings) -> None:
+    missing = await find_missing_tables(Shop(url, quoted_tables).app)
+
+    assert "outbox" in {resource.name.rpartition(".")[2] for resource in missing}
 
 
 @pytest.mark.full

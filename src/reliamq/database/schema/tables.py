@@ -98,17 +98,18 @@ def absent_tables(connection: Connection, tables: Sequence[Table]) -> list[Table
     Unlike `has_table`, this also works on MySQL if the user has no privilege on a table, which then counts as absent.
     """
     inspector = inspect(connection)  # it reads each schema once
-    schema_of = connection.schema_for_object
-    return [table for table in tables if table.name not in inspector.get_table_names(schema_of(table))]
+
+    def is_listed(table: Table) -> bool:
+        schema = connection.schema_for_object(table)
+        if schema and connection.dialect.name in MYSQL and not inspector.has_schema(schema):
+            return False  # MySQL refuses to list the tables of a missing schema
+        return table.name in inspector.get_table_names(schema)
+
+    return [table for table in tables if not is_listed(table)]
 
 
 def are_complete(connection: Connection, tables: Sequence[Table], optional_indexes: Collection[Index]) -> bool:
     """Return whether `create_missing_tables` would accept these tables as they are. This takes no lock."""
-    if connection.dialect.name in MYSQL:  # it refuses to list the tables of a missing schema
-        schemas = {schema for table in tables if (schema := connection.schema_for_object(table))}
-        if not all(map(inspect(connection).has_schema, schemas)):
-            return False
-
     if connection.dialect.name != "postgresql" and absent_tables(connection, tables):
         return False
 
