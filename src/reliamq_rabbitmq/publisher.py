@@ -51,7 +51,6 @@ messages at a time from each, and writes those together.
 """
 RESERVED_HEADER_BYTES = 32 * 1024
 """Header space that is reserved for dead-letter metadata. With small frames, a quarter of the space is reserved."""
-UNSENT = "not sent: the broker did not accept it in time"
 NOT_FOUND = 404
 REJECTION_BY_REPLY_CODE = {
     403: RejectionReason.REFUSED,
@@ -114,18 +113,22 @@ class RabbitmqPublisher:
         """Publish messages on channel `number`. Messages and outcomes are keyed by index in the batch."""
         channel = await self._pool.get(deadline, number)
         outcomes, results = await self._send_by_topic(channel, messages, deadline)
-        if PublishResult.REFUSED in results:
+        if PublishResult.REFUSED in results.values():
             self._pool.renew(number, channel)
 
         # The broker does not say which message made it close the channel. Resending each on its own channel finds out.
         if channel.close_code in REJECTION_BY_REPLY_CODE:
-            affected = {index: message for index, message in messages.items() if _may_be_affected(outcomes[index])}
+            affected = {
+                index: message
+                for index, message in messages.items()
+                if isinstance(outcomes[index], InDoubt) or results.get(index) is PublishResult.UNSENT
+            }
             outcomes |= await self._send_individually(channel.owner, affected, deadline)
         return outcomes
 
     async def _send_by_topic(
         self, channel: Channel, messages: Mapping[int, Message], deadline: float
-    ) -> tuple[dict[int, Outcome], Sequence[PublishResult]]:
+    ) -> tuple[dict[int, Outcome], Mapping[int, PublishResult]]:
         """Like `_send`, but each uncached topic is sent separately, so that its lookup delays no cached topic."""
         topics = {message.topic for message in messages.values()}
         unknown = {topic for topic in topics if not self._size_limits.is_cached(topic)}
@@ -138,7 +141,7 @@ class RabbitmqPublisher:
 
         sent = await gather_all(self._send(channel, part, deadline) for part in parts.values())
         outcomes = {index: outcome for part, _ in sent for index, outcome in part.items()}
-        return outcomes, [result for _, results in sent for result in results]
+        return outcomes, {index: result for _, part in sent for index, result in part.items()}
 
     async def _send_individually(
         self, connection: Connection, messages: Mapping[int, Message], deadline: float
@@ -161,7 +164,7 @@ class RabbitmqPublisher:
 
     async def _send(
         self, channel: Channel, messages: Mapping[int, Message], deadline: float, *, alone: bool = False
-    ) -> tuple[dict[int, Outcome], Sequence[PublishResult]]:
+    ) -> tuple[dict[int, Outcome], Mapping[int, PublishResult]]:
         """Publish messages once.
 
         Args:
@@ -171,7 +174,7 @@ class RabbitmqPublisher:
             alone: Whether this is the only message that is ever published on the channel.
 
         Returns:
-            The outcomes by index in the batch, and the channel's results for the messages that could be encoded.
+            The outcomes, and the channel's results for the messages that could be encoded, both by index in the batch.
         """
         topics = dict.fromkeys(message.topic for message in messages.values())
         limits = {topic: await self._size_limits.limit(channel.owner, topic, deadline) for topic in topics}
@@ -193,11 +196,12 @@ class RabbitmqPublisher:
         if not any(topic in self._external for topic in topics):
             outgoing.sort(key=lambda item: item[1].routing_key)
 
-        results = await channel.publish([encoded for _, encoded in outgoing], deadline=deadline)
+        published = await channel.publish([encoded for _, encoded in outgoing], deadline=deadline)
         if channel.close_code == NOT_FOUND:  # an exchange was deleted
             self._size_limits.forget()
 
-        for (index, _), result in zip(outgoing, results, strict=True):
+        results = {index: result for (index, _), result in zip(outgoing, published, strict=True)}
+        for index, result in results.items():
             outcomes[index] = self._outcome(messages[index], result, channel, alone=alone)
         return outcomes, results
 
@@ -208,7 +212,7 @@ class RabbitmqPublisher:
         if result is PublishResult.RETURNED or (alone and channel.close_code == NOT_FOUND):
             return _unroutable(message, self._external.get(message.topic))
         if result is PublishResult.UNSENT:
-            return Rejection(message.id, RejectionReason.UNAVAILABLE, UNSENT)
+            return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker did not accept it in time")
         if result is PublishResult.REFUSED:
             why = "the broker could not store it in every queue (basic.nack); it may be in some"
             return InDoubt(message.id, why)
@@ -218,11 +222,6 @@ class RabbitmqPublisher:
             cause = permission_error(self._settings, str(channel.lost))
             return Rejection(message.id, reason, f"the broker rejected it: {channel.lost}", cause)
         return InDoubt(message.id, f"sent but not confirmed: {channel.lost or 'no publisher confirm in time'}")
-
-
-def _may_be_affected(outcome: Outcome) -> bool:
-    """Return whether an outcome may be due to another message that has closed the channel."""
-    return isinstance(outcome, InDoubt) or (isinstance(outcome, Rejection) and outcome.detail == UNSENT)
 
 
 def _channel_of(message: Message) -> int:
