@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Set as AbstractSet
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
-from reliamq.parts.presence import REJOIN_SECONDS, Presence
+from reliamq.parts.pause import wait_for_event
+from reliamq.parts.presence import HANDOVER_SECONDS, REJOIN_SECONDS, Presence
 from reliamq.parts.shares import Share
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
@@ -50,6 +51,7 @@ class PartitionSupervisor(Presence, Generic[P]):
         super().__init__(label, logger, failures)
         self.partitions: dict[int, P] = {}
         self.outage_log = OutageLog(logger)
+        self._has_handed_over = asyncio.Event()  # the backend clears it on joining, and sets it after the handover
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._backoffs = defaultdict[int, RetryDelay](
             partial(RetryDelay, first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS)
@@ -62,6 +64,22 @@ class PartitionSupervisor(Presence, Generic[P]):
     @abstractmethod
     def _handle_end(self, partition: P) -> None:
         """React to the end of a partition's task. The partition is no longer in `partitions`."""
+
+    @abstractmethod
+    def _wake(self) -> None:
+        """Make `join` check at once whether this consumer is idle or draining."""
+
+    def abandon(self) -> None:
+        """See `reliamq.parts.presence.Presence.abandon`."""
+        super().abandon()
+        self._wake()
+
+    async def _start_draining(self) -> None:
+        """Leave the group, and return when the other consumers are ready to take the partitions."""
+        await super()._start_draining()
+        self._wake()
+        if self.joined:
+            await wait_for_event(self._has_handed_over, HANDOVER_SECONDS)
 
     def handed(self) -> int:
         """Return the number of this consumer's unsettled deliveries."""

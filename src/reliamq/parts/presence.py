@@ -20,6 +20,8 @@ __all__ = ["REJOIN_SECONDS", "Presence"]
 
 IDLE_SECONDS = 2.0
 """A consumer leaves its group after this time without a request and without a delivery."""
+HANDOVER_SECONDS = 3.0
+"""The longest time for which a stopping consumer keeps serving its partitions."""
 REJOIN_SECONDS = 0.2
 MAX_REJOIN_SECONDS = 15.0
 

@@ -31,7 +31,7 @@ from reliamq.parts._revocation import (
 )
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import IDLE_SECONDS, Presence
+from reliamq.parts.presence import HANDOVER_SECONDS, IDLE_SECONDS, Presence
 from reliamq.parts.window import Entry
 from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import run_shielded
@@ -87,8 +87,6 @@ from other partitions, which may have no records. A window that drains more slow
 """
 MAX_POLL_RECORDS = 400
 """The maximum number of records in a poll. It is small, because unpacking the records delays heartbeats."""
-HANDOVER_SECONDS = 3.0
-"""How long a stopping consumer keeps serving while it hands its partitions over."""
 REJOIN_SECONDS = 0.5
 METADATA_RETRY_SECONDS = 2.0
 SETTLE_SECONDS = 2.0

@@ -59,8 +59,6 @@ DISCOVERY_SECONDS = 0.3
 """A new worker with several groups waits this long for others that start together with it."""
 MAX_DISCOVERY_SECONDS = 5.0
 """How long a joining consumer waits for slow members, while the group's first partition has an owner."""
-HANDOVER_SECONDS = 3.0
-"""The longest time for which a stopping consumer keeps serving its partitions."""
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
 FROZEN_HEARTBEATS = 2
@@ -98,7 +96,6 @@ class Membership(PartitionSupervisor[Partition]):
         self._worker = worker
         self._needs_isolation = False
         self._wakeup = asyncio.Event()
-        self._has_handed_over = asyncio.Event()
         self.partition_count = 0
         self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
@@ -112,17 +109,8 @@ class Membership(PartitionSupervisor[Partition]):
         # A missing permission stops a worker that has never owned a partition
         super().fail(operation, permission_error(self._settings, str(error)) or error)
 
-    def abandon(self) -> None:
-        """Leave the group as soon as this consumer is idle."""
-        super().abandon()
+    def _wake(self) -> None:
         self._wakeup.set()
-
-    async def _start_draining(self) -> None:
-        """Leave the group, and return when the other consumers have taken the partitions."""
-        await super()._start_draining()
-        self._wakeup.set()
-        if self.joined:
-            await wait_for_event(self._has_handed_over, HANDOVER_SECONDS)
 
     def _describe(self, error: BaseException) -> str:
         return describe_error(error)

@@ -21,7 +21,7 @@ from typing import Any
 from reliamq.parts._revocation import cancel_revocation
 from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.pause import wait_for_event
+from reliamq.parts.presence import HANDOVER_SECONDS
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.groups import is_deleted
@@ -54,8 +54,6 @@ HEARTBEAT_SECONDS = TICK_SECONDS
 MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
 HEARTBEAT_RETRY_SECONDS = 0.3
-HANDOVER_SECONDS = 3.0
-"""The longest time for which a stopping consumer keeps serving its partitions."""
 HANDOVER_SPREAD_SECONDS = 0.5
 """The subscriptions of a stopping worker release their partitions at different times, so that each release is quick."""
 IDLE_CHECK_SECONDS = 0.1
@@ -82,7 +80,6 @@ class Membership(PartitionSupervisor[StreamPartition]):
         self._assigned = frozenset[int]()
         self._assigned_for: tuple[str, frozenset[bytes], int] | None = None
         self._has_peers = False
-        self._has_handed_over = asyncio.Event()
         self._alarm: asyncio.Future[bool] | None = None
         self._states: dict[int, PartitionState] = {}
         self._config: TopicConfig | None = None
@@ -98,18 +95,6 @@ class Membership(PartitionSupervisor[StreamPartition]):
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """See `reliamq.parts.presence.Presence.unavailable`."""
         return unavailable(self._settings, what, error)
-
-    def abandon(self) -> None:
-        """See `reliamq.parts.presence.Presence.abandon`."""
-        super().abandon()
-        self._wake()
-
-    async def _start_draining(self) -> None:
-        """Leave the group, and return when the other consumers have had the time to notice that."""
-        await super()._start_draining()
-        self._wake()
-        if self.joined:
-            await wait_for_event(self._has_handed_over, HANDOVER_SECONDS)
 
     # --- membership ------------------------------------------------------------------------------------------------
 

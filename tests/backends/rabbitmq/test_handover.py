@@ -32,12 +32,12 @@ async def backend(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) ->
     """The waits of a handover do not time out, so that a slow machine changes no count."""
     for limit in (
         "handovers.MAX_HANDOVER_SECONDS",
-        "membership.HANDOVER_SECONDS",
         "membership.MAX_DISCOVERY_SECONDS",
         "partition.RELEASE_GRACE_SECONDS",
         "partition.SUCCESSOR_SECONDS",
     ):
         monkeypatch.setattr(f"reliamq_rabbitmq.consuming.{limit}", TIMEOUT_SECONDS)
+    monkeypatch.setattr("reliamq.parts._supervisor.HANDOVER_SECONDS", TIMEOUT_SECONDS)
 
     backend = new_backend(rabbitmq)
     async with backend.storage() as storage:

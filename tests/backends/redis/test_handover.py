@@ -60,6 +60,7 @@ async def test_an_owner_releases_a_partition_only_at_the_heartbeat_after_it_has_
 
 async def test_a_stopping_consumer_serves_its_partition_while_the_next_owner_asks_for_it(settings, monkeypatch):
     topic = await declare(settings, "g")
+    monkeypatch.setattr("reliamq.parts._supervisor.HANDOVER_SECONDS", TIMEOUT_SECONDS)
     monkeypatch.setattr(f"{MEMBERSHIP}.HANDOVER_SECONDS", TIMEOUT_SECONDS)
     monkeypatch.setattr(f"{MEMBERSHIP}.random.uniform", lambda *_: TIMEOUT_SECONDS)
     refusals = []
