@@ -59,7 +59,8 @@ def _system(results: Results) -> Iterator[str]:
         connections for {SLOW_SECONDS} s. Meanwhile, {size.clients} concurrent clients send two bursts of requests, and
         one more web process starts. The latency includes the wait in the backlog.""",
         f"""**The rolling restart** replaces one worker and {size.web_processes // size.workers} web processes at a
-        time. The old ones stop when the new ones are ready.""",
+        time. The old ones stop when the new ones are ready. On Redis it runs {system.RESTARTS["redis"]} times, because
+        the p99 of a single restart varies more from run to run than between the versions.""",
     )
     yield paragraph(
         f"The {RELEASED} runs the same scenario afterwards. These are its latencies in the rolling restart."

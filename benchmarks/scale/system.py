@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.support.run import supervised_run
 from tests.system.scale.scenario import REAL, RESTART, SMALL, run_scenario
 
@@ -16,10 +18,12 @@ PEAK_CONNECTIONS = "peak connections"
 SHARES = "effects of a worker ÷ the mean"
 WRONG_EFFECTS = "wrong effects"
 RELEASED_LATENCIES = f"{LATENCIES}: {RESTART}, {RELEASED}"
+RESTARTS = {"redis": 3}
+"""On Redis, the p99 of a single restart varies more from run to run than between the versions."""
 
 
 def measure(broker: str, quick: bool) -> Figures:
-    size = SMALL if quick else REAL
+    size = SMALL if quick else replace(REAL, restarts=RESTARTS.get(broker, 1))
     with supervised_run():
         report = run_scenario(broker, size)
         released = run_scenario(broker, size, version=VERSIONS[RELEASED])

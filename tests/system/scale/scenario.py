@@ -42,6 +42,7 @@ class Size:
         rate: The requests per second in all phases.
         clients: The number of concurrent requests in a burst.
         seconds: The length of a phase of steady traffic.
+        restarts: How often the rolling restart runs.
     """
 
     topics: Mapping[str, int]
@@ -50,6 +51,7 @@ class Size:
     rate: float
     clients: int
     seconds: float
+    restarts: int = 1
 
 
 REAL = Size({"redis": 100, "kafka": 30, "rabbitmq": 30}, workers=8, web_processes=16, rate=20, clients=32, seconds=30)
@@ -83,7 +85,8 @@ class Scenario:
             with self._phase(BACKLOG):
                 self._run_with_backlog()
             with self._phase(RESTART):
-                self._restart()
+                for _ in range(self._size.restarts):
+                    self._restart()
             self._run_steadily(RESTARTED)
 
         with self._phase("stop"):
