@@ -7,9 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from sqlalchemy.ext.asyncio import AsyncSession
 
+from reliamq import outbox
 from reliamq.stores.lock_table.checkpoints import LAST_LOSS
-from tests.core.history.reconciling import Service, shop_in
+from tests.core.history.reconciling import Order, Service, shop_in
 from tests.integrations.cli.grouping import handled, reliamq
 from tests.integrations.cli.rolling_back import follow
 from tests.support.waiting import eventually
@@ -21,9 +23,29 @@ def billing(folder: Path, group: str) -> Service:
     return Service(folder, "billing").handle(group)
 
 
+def billing_with_receipts(folder: Path, group: str, receipt_ids: list[str]) -> Service:
+    """Return a service that sends a follow-up for each order, and appends its id to `receipt_ids`."""
+    service = Service(folder, "billing")
+    receipts = service.app.topic("receipts", Order, key=lambda order: order.account, groups=["mail"])
+
+    @service.app.handler(service.orders, group=group, effects="transaction")
+    async def charge(order: Order, session: AsyncSession) -> None:
+        receipt_ids.append(outbox.add(session, receipts, order))
+
+    return service
+
+
 def copy_database(source: Path, target: Path) -> None:
     with closing(sqlite3.connect(source)) as original, closing(sqlite3.connect(target)) as copy:
         original.backup(copy)
+
+
+async def run_until_the_loss_is_recorded(service: Service, folder: Path) -> None:
+    async with service.running(service.app.run_worker):
+        with closing(sqlite3.connect(folder / "billing.db")) as database:
+            await eventually(
+                lambda: database.execute("SELECT 1 FROM reliamq_lock WHERE name = ?", [LAST_LOSS]).fetchall()
+            )
 
 
 @pytest.fixture
@@ -51,11 +73,7 @@ async def test_a_group_that_has_not_run_since_a_restore_keeps_its_name(tmp_path:
 
 async def test_a_rename_waits_for_the_repaired_messages_and_its_rollback_does_not(shop, tmp_path: Path) -> None:
     old = billing(tmp_path, "old")
-    async with old.running(old.app.run_worker):
-        with closing(sqlite3.connect(tmp_path / "billing.db")) as database:
-            await eventually(
-                lambda: database.execute("SELECT 1 FROM reliamq_lock WHERE name = ?", [LAST_LOSS]).fetchall()
-            )
+    await run_until_the_loss_is_recorded(old, tmp_path)
     assert (await shop.app.reconcile(repair=True)).repaired == 1
 
     result = await reliamq(old, "groups rename old new --yes", code=1)
@@ -67,3 +85,49 @@ async def test_a_rename_waits_for_the_repaired_messages_and_its_rollback_does_no
     await follow(old, "`reliamq groups rename new old`")
     await old.work()
     assert handled(old) == ["2", "3"]
+
+
+async def lose_an_effect_with_a_receipt(folder: Path, old: Service) -> Service:
+    """Let `old` handle two orders, and restore the backup from between them. Return the publisher."""
+    shop = shop_in(folder, "billing")
+    await old.start()
+    await shop.send(["1"])
+    await old.work()
+
+    copy_database(folder / "billing.db", folder / "backup.db")
+    await shop.send(["2"])
+    await old.work()
+    copy_database(folder / "backup.db", folder / "billing.db")
+
+    await run_until_the_loss_is_recorded(old, folder)
+    return shop
+
+
+async def test_a_follow_up_keeps_its_id_if_the_repair_comes_before_the_rename(tmp_path: Path) -> None:
+    receipt_ids: list[str] = []
+    old = billing_with_receipts(tmp_path, "old", receipt_ids)
+    shop = await lose_an_effect_with_a_receipt(tmp_path, old)
+
+    await shop.app.reconcile(repair=True)
+    await old.work()
+    new = billing_with_receipts(tmp_path, "new", receipt_ids)
+    await follow(new, "`reliamq groups rename old new`")
+    await new.work()
+
+    _, lost, repeated = receipt_ids
+    assert repeated == lost
+
+
+@pytest.mark.xfail(raises=AssertionError, reason="the id depends on the group, and the rename allows an open recovery")
+async def test_a_follow_up_gets_no_second_id_if_the_rename_comes_before_the_repair(tmp_path: Path) -> None:
+    receipt_ids: list[str] = []
+    old = billing_with_receipts(tmp_path, "old", receipt_ids)
+    shop = await lose_an_effect_with_a_receipt(tmp_path, old)
+
+    new = billing_with_receipts(tmp_path, "new", receipt_ids)
+    await follow(new, "`reliamq groups rename old new`")
+    await new.work()
+    await shop.app.reconcile(repair=True)
+    await new.work()
+
+    assert len(set(receipt_ids)) == 2
