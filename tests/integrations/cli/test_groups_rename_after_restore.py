@@ -48,19 +48,24 @@ async def run_until_the_loss_is_recorded(service: Service, folder: Path) -> None
             )
 
 
+async def lose_an_effect(old: Service, folder: Path) -> Service:
+    """Let `old` handle messages 1 and 2, and restore the backup from between them. Return the publisher."""
+    shop = shop_in(folder, "billing")
+    await old.start()
+    await shop.send(["1"])
+    await old.work()
+
+    copy_database(folder / "billing.db", folder / "backup.db")
+    await shop.send(["2"])
+    await old.work()
+    copy_database(folder / "backup.db", folder / "billing.db")
+    return shop
+
+
 @pytest.fixture
 async def shop(tmp_path: Path) -> Service:
     """A publisher whose message 2 has lost its effect in group `old`."""
-    shop = shop_in(tmp_path, "billing")
-    await billing(tmp_path, "old").start()
-    await shop.send(["1"])
-    await billing(tmp_path, "old").work()
-
-    copy_database(tmp_path / "billing.db", tmp_path / "backup.db")
-    await shop.send(["2"])
-    await billing(tmp_path, "old").work()
-    copy_database(tmp_path / "backup.db", tmp_path / "billing.db")
-    return shop
+    return await lose_an_effect(billing(tmp_path, "old"), tmp_path)
 
 
 @pytest.mark.usefixtures("shop")
@@ -87,26 +92,11 @@ async def test_a_rename_waits_for_the_repaired_messages_and_its_rollback_does_no
     assert handled(old) == ["2", "3"]
 
 
-async def lose_an_effect_with_a_receipt(folder: Path, old: Service) -> Service:
-    """Let `old` handle two orders, and restore the backup from between them. Return the publisher."""
-    shop = shop_in(folder, "billing")
-    await old.start()
-    await shop.send(["1"])
-    await old.work()
-
-    copy_database(folder / "billing.db", folder / "backup.db")
-    await shop.send(["2"])
-    await old.work()
-    copy_database(folder / "backup.db", folder / "billing.db")
-
-    await run_until_the_loss_is_recorded(old, folder)
-    return shop
-
-
 async def test_a_follow_up_keeps_its_id_if_the_repair_comes_before_the_rename(tmp_path: Path) -> None:
     receipt_ids: list[str] = []
     old = billing_with_receipts(tmp_path, "old", receipt_ids)
-    shop = await lose_an_effect_with_a_receipt(tmp_path, old)
+    shop = await lose_an_effect(old, tmp_path)
+    await run_until_the_loss_is_recorded(old, tmp_path)
 
     await shop.app.reconcile(repair=True)
     await old.work()
@@ -118,11 +108,12 @@ async def test_a_follow_up_keeps_its_id_if_the_repair_comes_before_the_rename(tm
     assert repeated == lost
 
 
-@pytest.mark.xfail(raises=AssertionError, reason="the id depends on the group, and the rename allows an open recovery")
-async def test_a_follow_up_gets_no_second_id_if_the_rename_comes_before_the_repair(tmp_path: Path) -> None:
+@pytest.mark.xfail(raises=AssertionError, reason="the id depends on the group, and a rename does not wait for a repair")
+async def test_a_follow_up_keeps_its_id_if_the_rename_comes_before_the_repair(tmp_path: Path) -> None:
     receipt_ids: list[str] = []
     old = billing_with_receipts(tmp_path, "old", receipt_ids)
-    shop = await lose_an_effect_with_a_receipt(tmp_path, old)
+    shop = await lose_an_effect(old, tmp_path)
+    await run_until_the_loss_is_recorded(old, tmp_path)
 
     new = billing_with_receipts(tmp_path, "new", receipt_ids)
     await follow(new, "`reliamq groups rename old new`")
@@ -130,4 +121,5 @@ async def test_a_follow_up_gets_no_second_id_if_the_rename_comes_before_the_repa
     await shop.app.reconcile(repair=True)
     await new.work()
 
-    assert len(set(receipt_ids)) == 2
+    _, lost, repeated = receipt_ids
+    assert repeated == lost
