@@ -79,8 +79,9 @@ async def test_a_third_relay_is_ready_on_standby_until_another_stops(postgresql_
 
 
 @pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.full)])
+@pytest.mark.parametrize("stops_in_renewal", [False, True], ids=["at-any-time", "in-a-renewal"])
 async def test_relays_that_stop_together_keep_sending_until_a_successor_is_active(
-    postgresql_url, broker, monkeypatch, caplog, driver
+    postgresql_url, broker, monkeypatch, caplog, driver, stops_in_renewal
 ):
     """C17"""
     for limit in ("HANDOVER_ROUNDS", "CLAIM_ROUNDS", "TIMEOUT_SECONDS"):
@@ -96,6 +97,8 @@ async def test_relays_that_stop_together_keep_sending_until_a_successor_is_activ
     async def note_renewal(locks):
         await renew(locks)
         renewing.add(locks)
+        while stops_in_renewal and not stop.is_set():
+            await locks._connection.exec_driver_sql("SELECT pg_sleep(0.1)")
 
     async def take_later(locks):
         await may_take.wait()
@@ -127,6 +130,23 @@ async def test_relays_that_stop_together_keep_sending_until_a_successor_is_activ
             monkeypatch.undo()  # this relay has no successor
 
     assert "cannot elect" not in caplog.text
+    assert "waits for the database" not in caplog.text
+
+
+async def test_a_renewal_without_an_answer_does_not_prevent_the_stop(postgresql_url, broker, monkeypatch):
+    monkeypatch.setattr("reliamq.outbox.standby.election.TIMEOUT_SECONDS", 100_000)
+    is_renewing = anyio.Event()
+
+    async def never_return(locks):
+        is_renewing.set()
+        await anyio.sleep_forever()
+
+    monkeypatch.setattr(RelayLocks, "renew", never_return)
+
+    async with Host(postgresql_url, broker).serving():
+        await eventually(is_renewing.is_set)
+
+    await wait_for_count(postgresql_url, SESSIONS, 0)
 
 
 async def test_the_only_relay_stops_without_waiting_for_a_successor(postgresql_url, broker, monkeypatch):

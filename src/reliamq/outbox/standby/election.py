@@ -72,11 +72,14 @@ async def run_when_elected(
         forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)
 
         async def end_term(has_ended: anyio.Event) -> None:
-            await run_until(stop, election.wait_until_replaced())
-            if stop.is_set():
-                await election.hand_over()
+            await run_until(has_ended, election.serve_term(stop))
             has_ended.set()
             await locks.release()  # a successor need not wait for the last batch
+
+        async def limit_handover(has_ended: anyio.Event) -> None:
+            await stop.wait()
+            await asyncio.sleep(HANDOVER_ROUNDS * ROUND_SECONDS)
+            has_ended.set()
 
         try:
             while not stop.is_set():
@@ -86,7 +89,9 @@ async def run_when_elected(
                     return
 
                 has_ended = anyio.Event()
-                async with background_tasks(end_term(has_ended), name="reliamq relay election"):
+                async with background_tasks(
+                    end_term(has_ended), limit_handover(has_ended), name="reliamq relay election"
+                ):
                     await relay(has_ended, election.is_possible)
                 forwarder.notify()  # the last commits have woken a relay that was stopping
         finally:
@@ -128,13 +133,20 @@ class _Election:
                 logger.info("the relay of this process is on standby, because %d others are active", ACTIVE_RELAYS)
             await asyncio.sleep(with_jitter(ROUND_SECONDS, 0.1))
 
-    async def wait_until_replaced(self) -> None:
-        """Hold a lock while the relay works, and return when other relays hold all locks."""
+    async def serve_term(self, stop: anyio.Event) -> None:
+        """Hold a lock while the relay works. Return when other relays hold all locks, or after a stop's handover.
+
+        A stop takes effect between two rounds: cancelling a statement would break the connection that holds the lock.
+        """
         started_at = time.monotonic()
         failing_since = inf
 
         while self.is_possible:
-            await asyncio.sleep(ROUND_SECONDS)
+            await run_until(stop, asyncio.sleep(ROUND_SECONDS))
+            if stop.is_set():
+                await self._hand_over()
+                return
+
             now = time.monotonic()
             failed_at = self._health.failed_at if self._health.waits.is_working else now
             is_recent = failed_at > max(started_at, now - FAILING_SECONDS)
@@ -149,23 +161,22 @@ class _Election:
                 elif not is_failing:
                     await self._locks.take()
 
-        await anyio.sleep_forever()
+        await stop.wait()
 
-    async def hand_over(self) -> None:
+    async def _hand_over(self) -> None:
         """Release the lock. Return when another relay has been active for a round, or none has claimed a lock."""
         if not self._locks.has_peers or not self._locks.is_held:
             return
 
-        with anyio.move_on_after(HANDOVER_ROUNDS * ROUND_SECONDS):
-            async with self._round():
-                await self._locks.unlock()
-                claimed_by = time.monotonic() + CLAIM_ROUNDS * ROUND_SECONDS
-                while True:
-                    seconds = await self._locks.longest_held_seconds()
-                    has_no_standby = seconds is None and time.monotonic() > claimed_by
-                    if has_no_standby or (seconds or 0.0) >= ROUND_SECONDS:
-                        return
-                    await asyncio.sleep(ROUND_SECONDS / CHECKS_PER_ROUND)
+        async with self._round():
+            await self._locks.unlock()
+            claimed_by = time.monotonic() + CLAIM_ROUNDS * ROUND_SECONDS
+            while True:
+                seconds = await self._locks.longest_held_seconds()
+                has_no_standby = seconds is None and time.monotonic() > claimed_by
+                if has_no_standby or (seconds or 0.0) >= ROUND_SECONDS:
+                    return
+                await asyncio.sleep(ROUND_SECONDS / CHECKS_PER_ROUND)
 
     @asynccontextmanager
     async def _round(self) -> AsyncIterator[None]:
