@@ -138,6 +138,14 @@ def anyio_backend() -> str:
 
 
 @pytest.fixture
+def _short_extended_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a hold of a topic begin sooner."""
+    from tests.support.leases import shorten_extended_lease
+
+    shorten_extended_lease(monkeypatch)
+
+
+@pytest.fixture
 def _unhurried_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make startup and shutdown wait for the history rows, which they give up on after a few seconds under load."""
     for name in ("history.recording.jobs.STARTUP", "history.recording.buffer.SHUTDOWN", "maintenance.runner.SHUTDOWN"):

@@ -22,6 +22,7 @@ def release(broker: Broker, tmp_path: Path) -> Release:
     return lambda group: Service(tmp_path, broker=broker.url_with(partitions=2), durability="development").handle(group)
 
 
+@pytest.mark.usefixtures("_short_extended_lease")
 async def test_a_rename_is_rolled_back(release: Release, caplog: pytest.LogCaptureFixture) -> None:
     await roll_back_a_rename(release, caplog)
 

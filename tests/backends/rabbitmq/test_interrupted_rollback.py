@@ -12,7 +12,7 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.full("core"),  # a single node is enough
     pytest.mark.xdist_group("rabbitmq"),
-    pytest.mark.usefixtures("_unhurried_history"),
+    pytest.mark.usefixtures("_unhurried_history", "_short_extended_lease"),
 ]
 
 

@@ -48,7 +48,7 @@ ENTRIES = {
     ),
     "route/orders": (
         '{"phase":"open","epoch":1,"successor":"","successor_url":"","partitions":0,"hold_seconds":0.0,'
-        '"drained":["former"],"written_at":1.0}'
+        '"drained":["former"],"plan":"none","written_at":1.0}'
     ),
     "leader/mail": '{"process":"web-1","written_at":1.0}',
     "schedule/digest": '{"service":"mail","database_id":"","function":"mail.digest","written_at":1.0}',

@@ -198,6 +198,7 @@ async def test_the_dashboard_shows_the_command_and_refuses_to_resume(release) ->
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("_short_extended_lease")
 async def test_a_migration_keeps_the_record_of_a_rename(release, tmp_path) -> None:
     await rename(release)
     url = f"embedded:///{tmp_path}/next.db"

@@ -10,7 +10,7 @@
  *   src/reliamq/deployment/migration/barrier.py  Barrier.announce, hold, wait_until_drained, release
  *   src/reliamq/deployment/migration/cutover.py  Cutover._switch
  *   src/reliamq/deployment/migration/routing.py  open_successor
- *   src/reliamq/deployment/registry/watcher.py   Watcher.is_current
+ *   src/reliamq/deployment/registry/watcher.py   Watcher.is_current, lease_end
  *
  * Properties:
  *   in_order      The group applies a message only after all earlier ones (O3, C3). Its inbox skips the duplicates.
@@ -24,12 +24,14 @@
  * Assumptions:
  *   - The monotonic clocks run at the same rate, so that waiting for the length of a lease outlasts every older one.
  *   - Every group has a worker on both brokers, and non-blocking retries are exempt from the order.
+ *   - A coordinator of version 0.3 or 0.4 meets no extended lease, or a worker cancels its announcement in time.
  *   - Adding partitions is the same protocol, in which the two brokers stand for a key's old and new partition.
  *
  * Broken variants:
  *   BROKEN_NO_CHECK_BEFORE_SEND   in_order      A relay checks the route only after it has sent.
  *   BROKEN_NO_CHECK_AFTER_SEND    nothing_left  A confirmation counts although the relay's lease has expired.
  *   BROKEN_NO_ANNOUNCEMENT        nothing_left  A hold begins while a relay still relies on a long lease.
+ *   BROKEN_NO_PLAN                nothing_left  The coordinator does not wait for extended leases, like that of 0.4.
  *   BROKEN_DRAIN_AT_ONCE          nothing_left  The drain begins while a relay still relies on a short lease.
  *   BROKEN_NO_DRAIN               nothing_left  The topic switches before its earlier messages are finished.
  *   BROKEN_CLOSE_UNCONDITIONALLY  nothing_left  A coordinator closes a route although its hold has timed out.
@@ -51,14 +53,20 @@
 #define BEFORE(message) (ONLY(message) - 1)
 #define ACCEPTS(broker) (phase[broker] == open || phase[broker] == announced)
 #define HAS_EXPIRED(kind) (lease[0] != kind && lease[1] != kind)
+#ifdef BROKEN_NO_PLAN
+#define MAY_ANNOUNCE(broker) true
+#else
+#define MAY_ANNOUNCE(broker) (plan[broker] == ready || (plan[broker] == waiting && HAS_EXPIRED(extended_lease)))
+#endif
 
-mtype = { open, announced, holding, closed, none, long_lease, short_lease };
+mtype = { open, announced, holding, closed, none, extended_lease, long_lease, short_lease, waiting, ready };
 
 /* The outbox: the rows from this position on are unsent */
 byte first_unsent;
 
 /* The brokers. A set of messages is a bit mask. A relay stores a message only after its predecessors. */
 mtype phase[2];
+mtype plan[2] = none;
 byte epoch[2];
 byte pending[2];
 
@@ -99,7 +107,8 @@ proctype relay(bit me) {
            fi;
            /* The view of the route may be older than the claim */
            if
-           :: ACCEPTS(broker) -> lease[me] = (phase[broker] == open -> long_lease : short_lease)
+           :: phase[broker] == open -> lease[me] = (plan[broker] == none -> extended_lease : long_lease)
+           :: phase[broker] == announced -> lease[me] = short_lease
            :: else -> lease[me] = none
            fi;
            seen_epoch = epoch[broker]
@@ -150,7 +159,16 @@ end:
 
 advance:
     if
-    :: atomic { is_unchanged[me] && phase[from] == open -> write_route(from, announced) }
+    :: atomic {  /* a plan is made, times out, or is erased by an older version */
+           is_unchanged[me] && phase[from] == open ->
+           plan[from] = (plan[from] == none -> waiting : none);
+           write_route(from, open)
+       }
+    :: atomic {
+           is_unchanged[me] && phase[from] == open && MAY_ANNOUNCE(from) ->
+           plan[from] = ready;
+           write_route(from, announced)
+       }
     :: atomic { is_unchanged[me] && phase[from] != open -> write_route(from, open) }  /* a timeout */
 #ifdef BROKEN_NO_ANNOUNCEMENT
     :: atomic { is_unchanged[me] && phase[from] == announced -> write_route(from, holding) }
@@ -176,6 +194,7 @@ advance:
            :: is_unchanged[me] ->
 #endif
                epoch[from]++;
+               plan[from] = none;
                write_route(from, closed);
                check_nothing_left(from)
            :: else

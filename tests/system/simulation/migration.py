@@ -29,7 +29,9 @@ from pydantic import BaseModel
 from reliamq import Delivery, Reliamq, Settings
 from reliamq.deployment.migration.repartition import resize_topic
 from reliamq.deployment.registry.snapshot import read_snapshot
+from reliamq.logkit.metadata import LogMetadata
 from reliamq.spi import BrokerUnavailable, Capabilities, Durability, Rejected, ReliamqError, Unconfirmed
+from tests.support.leases import shorten_extended_lease
 from tests.support.memory_log import Fault, MemoryBroker
 from tests.support.waiting import eventually
 from tests.system.simulation.processes import START_TIME, Process, run_repeatably
@@ -42,11 +44,14 @@ CAPABILITIES = Capabilities(
 )
 SERVICES = ("shop", "billing")
 KEYS = 3
-FAULTS = ("crash", "freeze", "network partition", "broker outage", "old settings")
+FAULTS = ("crash", "freeze", "network partition", "broker outage", "old settings", "slow metadata", "no metadata")
 FAULT_RATES = {"announced": 0.02, "holding": 0.3, "resizing": 0.5}
 IDLE_FAULT_RATE = 0.004
-PHASE_SECONDS = 70
-LONGEST_FAULT_SECONDS = 45
+LEASE_SECONDS = 40
+"""The extended lease, which is shortened so that faults can outlast it."""
+PHASE_SECONDS = 110
+LONGEST_FAULT_SECONDS = 60
+SLOWEST_METADATA_SECONDS = 30
 RECOVERY_SECONDS = 600
 HANDLER_ERROR_RATE = 0.03
 PUBLISH_SECONDS = 8
@@ -78,6 +83,7 @@ class MigrationSimulation:
         self._processes: dict[Process, tuple[str, anyio.Event]] = {}
         self._numbers = itertools.count(1)
         self._unreachable: list[tuple[Process | None, str]] = []
+        self._metadata_faults: dict[Process, str] = {}
         self._creating: Process | None = None
 
         self._jobs = asyncio.Queue[tuple[Job, asyncio.Event]]()
@@ -88,6 +94,11 @@ class MigrationSimulation:
     def run(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("reliamq.brokers.factory.open_backend", lambda url, _: self._backend(url, self._creating))
+            shorten_extended_lease(patch, LEASE_SECONDS)
+            # Publishing without any lease is a known limit: LIMIT_UNREADABLE_METADATA in the model
+            patch.setattr("reliamq.deployment.registry.watcher.Watcher._fail_open", lambda *_: None)
+            for name in ("read", "write"):
+                patch.setattr(LogMetadata, name, self._with_faults(getattr(LogMetadata, name)))
             run_repeatably(self._main, self._seed)
 
     async def _main(self) -> None:
@@ -98,7 +109,7 @@ class MigrationSimulation:
 
         try:
             if self._random.random() < 0.5:
-                await asyncio.gather(self._repartition(), self._inject_faults(30))
+                await asyncio.gather(self._repartition(), self._inject_faults(LEASE_SECONDS + 30))
             for urls in self._random.choice([[(NEW, OLD)], [(NEW, OLD), (OLD, NEW)]]):
                 await asyncio.gather(self._roll_out(urls), self._inject_faults(PHASE_SECONDS))
 
@@ -168,7 +179,12 @@ class MigrationSimulation:
                 await resize_topic(self._backend(OLD, process), "jobs", 16, 30, self._log)
 
         command = Process("repartition", run)
-        await anyio.sleep(self._random.uniform(15, 30))
+        if self._random.random() < 0.5:  # it keeps publishing, and misses the plan
+            await self._inject("no metadata", LEASE_SECONDS + 15)
+        else:
+            await anyio.sleep(LEASE_SECONDS + 15)
+
+        await anyio.sleep(self._random.uniform(0, 15))
         command.kill()
         await asyncio.gather(command.task, return_exceptions=True)
 
@@ -187,11 +203,11 @@ class MigrationSimulation:
         route = (await read_snapshot(broker.backend())).route_of("jobs")
         return route and route.phase
 
-    async def _inject(self, fault: str) -> None:
+    async def _inject(self, fault: str, seconds: float | None = None) -> None:
         process = self._random.choice(list(self._processes))
         service, stop = self._processes[process]
         broker = self._random.choice([OLD, NEW])
-        seconds = self._random.uniform(1, LONGEST_FAULT_SECONDS)
+        seconds = seconds or self._random.uniform(1, LONGEST_FAULT_SECONDS)
         self._log(f"{fault}: {process.name}, {broker}, {seconds:.0f} s")
 
         if fault == "crash":
@@ -206,6 +222,10 @@ class MigrationSimulation:
             stop = self._start(service, (OLD, None))
             await anyio.sleep(seconds)
             stop.set()
+        elif fault.endswith("metadata"):
+            self._metadata_faults[process] = fault
+            await anyio.sleep(seconds)
+            self._metadata_faults.pop(process, None)
         else:
             cut = (process if fault == "network partition" else None, broker)
             self._unreachable.append(cut)
@@ -258,8 +278,30 @@ class MigrationSimulation:
             is_cut = (None, url) in self._unreachable or (process, url) in self._unreachable
             return Fault.LOST_REQUEST if is_cut or (process is not None and process.is_killed) else None
 
-        connect = partial(Connection, self._brokers[url], policy, self._random)
+        def connect() -> Connection:
+            connection = Connection(self._brokers[url], policy, self._random)
+            connection.process = process
+            return connection
+
         return replace(self._brokers[url].backend(), url=url, capabilities=CAPABILITIES, make_log=connect)
+
+    def _with_faults(self, request):
+        """Make a method of the metadata slow or failing, while the broker accepts the messages of the same process."""
+
+        async def suffer(process: Process | None) -> None:
+            if self._metadata_faults.get(process) == "no metadata":
+                raise BrokerUnavailable("the metadata", "it has no leader")
+            if process in self._metadata_faults:
+                await anyio.sleep(self._random.uniform(0, SLOWEST_METADATA_SECONDS / 2))
+
+        async def faulty_request(metadata: LogMetadata, *arguments, **options):
+            process = getattr(metadata._log, "process", None)
+            await suffer(process)
+            result = await request(metadata, *arguments, **options)
+            await suffer(process)
+            return result
+
+        return faulty_request
 
     # --- publishing ------------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from reliamq.deployment.migration.repartition import check_repartition, resize_t
 
 __all__ = ["repartition"]
 
-TIMEOUT_SECONDS = 120.0
+TIMEOUT_SECONDS = 240.0
 
 
 def repartition(

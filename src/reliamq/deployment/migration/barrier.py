@@ -4,6 +4,8 @@
       ▲          │            │   └──► resizing ──► open     (added partitions)
       └──────────┴────────────┘ a timeout
 
+Before the announcement, the open route gets a `Plan`, and keeps it until no attempt has been made for a few minutes.
+
 Each arrow is a compare-and-set of the topic's route. So any process may end a hold that has timed out, and a
 coordinator that has stalled can no longer switch. `tests/system/models/cutover.pml` checks this protocol.
 """
@@ -22,14 +24,14 @@ import anyio
 
 from reliamq.brokers.backlog import read_lag
 from reliamq.deployment.migration.backlog import list_ordered
-from reliamq.deployment.registry.entries import Phase, Route
+from reliamq.deployment.registry.entries import Phase, Plan, Route
 from reliamq.deployment.registry.snapshot import Observed
-from reliamq.deployment.registry.watcher import LONG_LEASE_SECONDS, SHORT_LEASE_SECONDS, Watcher
+from reliamq.deployment.registry.watcher import EXTENDED_LEASE_SECONDS, LONG_LEASE_SECONDS, SHORT_LEASE_SECONDS, Watcher
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks, run_concurrently
 from reliamq.spi import ListsGroups, ReliamqError
 
-__all__ = ["Barrier", "has_timed_out", "reopened"]
+__all__ = ["LEASE_WAIT", "Barrier", "has_timed_out", "is_premature", "reopened"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -44,8 +46,11 @@ REHEARSAL_POLL_SECONDS = 1.0
 
 GRACE_SECONDS = 5.0
 """Other processes end a hold this long after its own coordinator should have."""
+MAX_PLANNED_SECONDS = 300.0
 MAX_ANNOUNCED_SECONDS = 45.0
 MAX_RESIZING_SECONDS = 60.0
+
+LEASE_WAIT = "about two minutes, until any publisher that cannot reach the metadata has stopped"
 
 
 class Barrier:
@@ -63,7 +68,7 @@ class Barrier:
 
     @property
     def route(self) -> Route:
-        """The route that this barrier wrote last."""
+        """The route that this barrier wrote last, or whose plan it continues."""
         return Route() if self._written is None else self._written.value
 
     async def rehearse(self) -> bool:
@@ -84,13 +89,18 @@ class Barrier:
         return False
 
     async def announce(self) -> bool:
-        """Tell the publishers to expect a hold, and wait until none of them relies on a long lease."""
+        """Tell the publishers to expect a hold, and wait until none of them relies on a long or an extended lease."""
         entry = (await self._watcher.refresh()).routes.get(self._topic)
         if entry is not None and entry.value.phase != Phase.OPEN:
             return False
 
-        route = replace(Route() if entry is None else entry.value, phase=Phase.ANNOUNCED)
-        if not await self._write(route, 0 if entry is None else entry.revision):
+        self._written = entry  # the coordinators of several services share one plan
+        if self.route.plan == Plan.NONE:
+            await self._write(replace(self.route, plan=Plan.WAITING), 0 if entry is None else entry.revision)
+        if self.route.plan == Plan.WAITING:
+            await self._outlast(EXTENDED_LEASE_SECONDS)
+
+        if not await self.advance(replace(self.route, phase=Phase.ANNOUNCED, plan=Plan.READY)):
             return False
 
         await self._outlast(LONG_LEASE_SECONDS)
@@ -185,8 +195,15 @@ class Barrier:
 
 
 def reopened(route: Route) -> Route:
-    """Return a route after its hold was given up."""
-    return replace(route, phase=Phase.OPEN, hold_seconds=0.0)
+    """Return a route after its hold was given up, or else its plan."""
+    plan = Plan.NONE if route.phase == Phase.OPEN else route.plan
+    return replace(route, phase=Phase.OPEN, hold_seconds=0.0, plan=plan)
+
+
+def is_premature(watcher: Watcher, topic: str, route: Route) -> bool:
+    """Return whether a version up to 0.4 is about to hold a topic on which a publisher may have an extended lease."""
+    is_unplanned = route.phase in (Phase.ANNOUNCED, Phase.HOLDING) and route.plan != Plan.READY
+    return is_unplanned and watcher.unsettled_seconds(topic) < EXTENDED_LEASE_SECONDS * CLOCK_RATE_MARGIN
 
 
 def has_timed_out(entry: Observed[Route]) -> bool:
@@ -196,4 +213,6 @@ def has_timed_out(entry: Observed[Route]) -> bool:
         Phase.HOLDING: entry.value.hold_seconds + GRACE_SECONDS,
         Phase.RESIZING: MAX_RESIZING_SECONDS,
     }
+    if entry.value.plan != Plan.NONE:
+        limits[Phase.OPEN] = MAX_PLANNED_SECONDS
     return entry.value.phase in limits and time.monotonic() - entry.written_at > limits[entry.value.phase]

@@ -94,6 +94,8 @@ class Gate:
         """See `reliamq.spi.Publisher.send`."""
         topics = set(map(TOPIC, batch))
         self._session.usage.record_batch(topics, batch)
+        self._session.start()
+        await self._watchers[0].refresh_if_quick()
 
         errors: Mapping[str, Exception] = {}
         if outdated := [topic for topic in topics if not self._is_current(topic)]:
@@ -119,7 +121,6 @@ class Gate:
 
     async def _catch_up(self, topics: Sequence[str], deadline: float) -> Mapping[str, Exception]:
         """Reread the routes of these topics, and return the error for each topic that still has no active broker."""
-        self._session.start()
         for endpoint in self._endpoints.values():
             endpoint.start()
 

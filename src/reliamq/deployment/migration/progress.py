@@ -9,6 +9,7 @@ from typing import cast
 
 from reliamq.brokers.backlog import read_lag
 from reliamq.deployment.migration.backlog import describe_lag
+from reliamq.deployment.migration.barrier import LEASE_WAIT
 from reliamq.deployment.migration.leftovers import describe_pending, find_dead_letters
 from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.readiness import Readiness
@@ -26,7 +27,7 @@ STUCK_SECONDS = 5.0
 """A group whose oldest message is older than this is shown as the reason for waiting."""
 
 NO_COORDINATOR = "no worker or relay is running with both settings; start one"
-SOON = "the cutover, which begins within a minute"
+SOON = f"the cutover, which is announced for {LEASE_WAIT}"
 NOT_CONFIRMED = "a worker or a relay to confirm that nothing is left on the previous broker"
 
 

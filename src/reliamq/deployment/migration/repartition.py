@@ -14,12 +14,12 @@ from typing import cast
 from reliamq.brokers.backlog import read_lag
 from reliamq.brokers.composite import CompositeBackend
 from reliamq.deployment.migration.backlog import describe_lag
-from reliamq.deployment.migration.barrier import Barrier, reopened
+from reliamq.deployment.migration.barrier import LEASE_WAIT, Barrier, reopened
 from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.sessions import has_metadata, open_session
 from reliamq.deployment.registry.snapshot import Observed
-from reliamq.deployment.registry.watcher import LONG_LEASE_SECONDS, Watcher
+from reliamq.deployment.registry.watcher import Watcher
 from reliamq.spi import AddsPartitions, Backend, ConfigurationError, ListsGroups, ListsPending, NotSupported
 
 __all__ = ["check_repartition", "finish_resizing", "resize_topic"]
@@ -115,7 +115,7 @@ async def _attempt(watcher: Watcher, topic: str, count: int, report: Callable[[s
         return False
 
     try:
-        report(f"telling the publishers, which takes {LONG_LEASE_SECONDS:.0f} s")
+        report(f"telling the publishers, which takes {LEASE_WAIT}")
         if not (await barrier.announce() and await barrier.hold()):
             return False
 

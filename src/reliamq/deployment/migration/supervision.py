@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
-from reliamq.deployment.migration.barrier import has_timed_out, reopened
+from reliamq.deployment.migration.barrier import has_timed_out, is_premature, reopened
 from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.repartition import finish_resizing
 from reliamq.deployment.registry.entries import Phase, Role, Route
@@ -25,6 +25,11 @@ RETRY_SECONDS = 5.0
 REPEAT_SECONDS = 600.0
 
 STUCK = "topic '%s' is held, because the process that was changing it has stopped, and this one cannot finish: %s"
+ABANDONED = "topic '%s' continues unchanged, because the process that held it has stopped"
+PREMATURE = (
+    "topic '%s' continues unchanged, because an older version of reliamq began to change it without waiting for the "
+    "newer publishers. A migration tries again by itself; run a command again with the newer version"
+)
 
 
 class Supervisor:
@@ -67,7 +72,8 @@ class Supervisor:
             routes = {} if watcher.snapshot is None or watcher.error is not None else watcher.snapshot.routes
             for topic in routes.keys() & self._session.usage.topics:
                 self._react(watcher, topic, routes[topic].value)
-                if has_timed_out(routes[topic]) and not await self._take_over(watcher, topic, routes[topic]):
+                must_end = has_timed_out(routes[topic]) or is_premature(watcher, topic, routes[topic].value)
+                if must_end and not await self._take_over(watcher, topic, routes[topic]):
                     delay = RETRY_SECONDS
         return delay
 
@@ -84,8 +90,8 @@ class Supervisor:
         try:
             if entry.value.phase == Phase.RESIZING:
                 await finish_resizing(watcher, topic, entry)
-            elif await watcher.write_route(topic, reopened(entry.value), entry.revision):
-                logger.warning("topic '%s' continues unchanged, because the process that held it has stopped", topic)
+            elif await watcher.write_route(topic, reopened(entry.value), entry.revision) and entry.value.is_changing:
+                logger.warning(ABANDONED if has_timed_out(entry) else PREMATURE, topic)
         except Exception as error:  # this or another process tries again
             if self._throttle.admit((topic, STUCK)):
                 logger.error(STUCK, topic, summarize_error(error))

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from reliamq.runtime.stored_json import encode_record
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service", "services_running"]
+__all__ = ["Leader", "Phase", "Plan", "Registration", "Role", "Route", "ScheduleOwner", "Service", "services_running"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +154,16 @@ class Phase(StrEnum):
     """The topic is on another broker."""
 
 
+class Plan(StrEnum):
+    """How far a change of a route is prepared. Publishers get no extended lease on a route with a plan."""
+
+    NONE = "none"
+    WAITING = "waiting"
+    """Earlier extended leases may still be valid."""
+    READY = "ready"
+    """They have expired."""
+
+
 @dataclass(frozen=True, slots=True)
 class Route(_Stored):
     """The state of a topic on one broker. A topic has none until its first migration or repartitioning.
@@ -166,6 +176,7 @@ class Route(_Stored):
         partitions: The number of partitions that was last requested, or 0.
         hold_seconds: How long the present hold may last.
         drained: The identities of former brokers that have nothing left of the topic.
+        plan: A `Plan`. Versions 0.3 and 0.4 ignore it, and erase it when they write the route.
     """
 
     _PREFIX = "route/"
@@ -177,6 +188,7 @@ class Route(_Stored):
     partitions: int = 0
     hold_seconds: float = 0.0
     drained: tuple[str, ...] = ()
+    plan: str = Plan.NONE
 
     @property
     def accepts(self) -> bool:

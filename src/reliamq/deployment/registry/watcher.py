@@ -10,8 +10,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+import anyio
+
 from reliamq.brokers.first_contact import require_checked
-from reliamq.deployment.registry.entries import Leader, Registration, Role, Route, ScheduleOwner
+from reliamq.deployment.registry.entries import Leader, Plan, Registration, Role, Route, ScheduleOwner
 from reliamq.deployment.registry.marks import mark_in
 from reliamq.deployment.registry.snapshot import Snapshot, parse
 from reliamq.runtime.backoff import RetryDelay
@@ -21,16 +23,19 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata, KnowsIdentity, Metadata
 
-__all__ = ["LONG_LEASE_SECONDS", "POLL_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
+__all__ = ["EXTENDED_LEASE_SECONDS", "LONG_LEASE_SECONDS", "POLL_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
 
 logger = logging.getLogger("reliamq.deployment")
 
 T = TypeVar("T")
 
+EXTENDED_LEASE_SECONDS = 120.0
+"""For how long after a read a publisher may rely on an open route. A hold is planned this long in advance."""
 LONG_LEASE_SECONDS = 15.0
-"""For how long after a read a publisher may rely on an open route. A hold is announced this long in advance."""
+"""The same if a change is planned or likely, and always up to version 0.4. A hold is announced this long in advance."""
 SHORT_LEASE_SECONDS = 1.0
 """The same for a route with an announced hold."""
+BRIEF_READ_SECONDS = 1.0
 POLL_SECONDS = 5.0
 CHANGING_POLL_SECONDS = 1.0
 WAITING_POLL_SECONDS = 2.0
@@ -83,6 +88,9 @@ class Watcher:
         self._requests = asyncio.Queue[_Request]()
         self._fail_open_until = -math.inf
         self._readable_since = -math.inf
+        self._extended_until = -math.inf
+        self._unsettled_since: dict[str, float] = {}  # by topic
+        self._brief_read_until = -math.inf
         self._has_warned = False
         self._failed_at: dict[str, float] = {}
         self._failure_log = OutageLog(logger)
@@ -98,7 +106,43 @@ class Watcher:
         read_at = -math.inf if self.snapshot is None else self.snapshot.read_at
         if route is not None and route.is_changing:
             return read_at + SHORT_LEASE_SECONDS
-        return max(read_at + LONG_LEASE_SECONDS, self._fail_open_until)
+        if route is not None and route.plan != Plan.NONE:
+            return read_at + LONG_LEASE_SECONDS
+
+        extended_until = -math.inf if topic in self._unsettled_since else self._extended_until
+        return max(read_at + LONG_LEASE_SECONDS, extended_until, self._fail_open_until)
+
+    def unsettled_seconds(self, topic: str) -> float:
+        """Return for how long a topic has had a process that migrates or has an older version. See `_extend_leases`."""
+        now = time.monotonic()
+        return now - self._unsettled_since.get(topic, now)
+
+    def _extend_leases(self, read_at: float) -> None:
+        """Extend the leases, except beside a migration or a version up to 0.4, which holds a topic without a plan."""
+        now = time.monotonic()
+        self._unsettled_since = {
+            topic: self._unsettled_since.get(topic, now)
+            for registration in self.possibly_live()
+            if registration.role != Role.ONLY or registration.takeovers is None
+            for topic in registration.topics
+        }
+        if self.role is Role.ONLY:
+            self._extended_until = read_at + EXTENDED_LEASE_SECONDS
+
+    async def refresh_if_quick(self) -> None:
+        """Try a read before an extended lease is used, in case an older version has changed a route without a plan.
+
+        That protects a process that was frozen. A slow broker delays sends only briefly, once in each long lease.
+        """
+        now = time.monotonic()
+        if self.snapshot is None or not self.snapshot.read_at + LONG_LEASE_SECONDS <= now < self._extended_until:
+            return
+
+        if now >= self._brief_read_until + LONG_LEASE_SECONDS:
+            self._brief_read_until = now + BRIEF_READ_SECONDS
+        if now < self._brief_read_until:
+            with anyio.move_on_after(self._brief_read_until - now):
+                await self.try_refresh()
 
     def is_current(self, topic: str) -> bool:
         """Return whether enough of a topic's lease is left for an ordinary send."""
@@ -137,6 +181,7 @@ class Watcher:
                     self._readable_since = started
 
                 self.snapshot = parse(entries, started, self.snapshot)
+                self._extend_leases(started)
                 self.error = None
                 self._fail_open_until = -math.inf
             return self.snapshot
@@ -147,6 +192,7 @@ class Watcher:
             self.error = error
             if isinstance(error, WrongEnvironment):
                 self._fail_open_until = -math.inf
+                self._extended_until = -math.inf
             elif isinstance(error, ConfigurationError):
                 self._fail_open(error)
             raise

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Literal
 
 from reliamq.app import Internals
 from reliamq.brokers.publishing import open_publisher
-from reliamq.deployment.migration.barrier import Barrier
+from reliamq.deployment.migration.barrier import LEASE_WAIT, Barrier
 from reliamq.deployment.registry.sessions import open_session
 from reliamq.group_catalog.journal import RenameProgress, Step, read_progress, write_progress
 from reliamq.group_catalog.retirements import Retirements, read_entries, retirements_in
@@ -432,7 +432,7 @@ class QueueHandover(Handover):
         if not self.republishes_backlog:
             return await self._forward(is_needed)
 
-        self._context.on_progress(f"topic '{self.topic}': telling the publishers to hold new messages")
+        self._context.on_progress(f"topic '{self.topic}': telling the publishers to hold, which takes {LEASE_WAIT}")
         async with open_session(self.backend) as session, Barrier(session.watchers[0], self.topic).holding() as is_held:
             if not is_held:
                 raise Unfinished(f"another command is changing topic '{self.topic}'; run this one again in a minute")

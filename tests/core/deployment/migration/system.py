@@ -23,6 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import DeadLetter, Reliamq, RetryAfter, Settings, outbox
 from reliamq.settings import RelaySettings
 from reliamq.spi import Capabilities, Delivery, Durability
+from tests.support.leases import shorten_extended_lease
 from tests.support.memory_log import Fault, FaultyLog, MemoryBroker
 from tests.support.waiting import eventually
 
@@ -104,6 +105,7 @@ class System:
         self._numbers = itertools.count(1)
         self._deploying = asyncio.Lock()
         monkeypatch.setattr("reliamq.brokers.factory.open_backend", lambda url, _: self.backend(url))
+        shorten_extended_lease(monkeypatch)  # two idle minutes would dominate the processor time
 
     def backend(self, url: str):
         """Return a new client. URLs that differ only in their query lead to the same broker."""

@@ -11,6 +11,7 @@ from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, NotPermitted, Unconfirmed
 from tests.core.deployment.migration.system import CAPABILITIES, OLD, Order
+from tests.support.leases import shorten_extended_lease
 from tests.support.memory_log import MemoryBroker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
@@ -73,7 +74,8 @@ async def test_writes_that_keep_failing_on_a_responsive_broker_cause_a_warning(c
     assert "no replica" in warning
 
 
-async def test_an_overloaded_broker_is_not_mistaken_for_a_migration():
+async def test_an_overloaded_broker_is_not_mistaken_for_a_migration(monkeypatch):
+    shorten_extended_lease(monkeypatch, 15)
     backend = MemoryBroker().backend(lambda *_: None)
     latency = 0
 

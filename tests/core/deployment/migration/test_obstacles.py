@@ -14,7 +14,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
-LONGER_THAN_A_CUTOVER = 50
+LONGER_THAN_A_CUTOVER = 70
 
 
 async def waiting_for(system, topic="orders"):

@@ -12,6 +12,7 @@ from reliamq import ConfigurationError
 from reliamq.deployment.migration.repartition import check_repartition, resize_topic
 from reliamq.deployment.state import relaying
 from tests.core.deployment.migration.system import NEW, OLD
+from tests.support.leases import SHORTENED_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -108,7 +109,7 @@ async def test_partitions_are_not_added_during_a_migration(system):
 
 @pytest.mark.full
 async def test_restarts_do_not_keep_an_abandoned_announcement_alive(system, caplog):
-    await kill_command_at(system, "telling", after_seconds=2)
+    await kill_command_at(system, "telling", after_seconds=SHORTENED_SECONDS + 3)
 
     for _ in range(4):
         await anyio.sleep(10)

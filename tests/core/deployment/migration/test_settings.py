@@ -15,7 +15,7 @@ from reliamq.testing import run
 from tests.core.deployment.migration.system import Deployment
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_short_extended_lease")]
 
 
 class Order(BaseModel):

@@ -5,3 +5,13 @@
 
 Each service records what it sends and what it applies in the transaction that does so.
 """
+
+import sys
+
+if "pytest" not in sys.modules:  # a process of a service; in pytest's own, the change would reach other tests
+    from reliamq.deployment.migration import barrier
+    from reliamq.deployment.registry import watcher
+
+    # Each move would otherwise wait two minutes. The tests of `reliamq prove --migrate-to` have the real lease
+    vars(watcher)["EXTENDED_LEASE_SECONDS"] = 20.0
+    vars(barrier)["EXTENDED_LEASE_SECONDS"] = 20.0

@@ -16,7 +16,7 @@ from tests.system.simulation.operations.traffic import Traffic
 from tests.system.simulation.operations.troubleshooting import follow
 
 MIGRATION_CHECKS = 8
-MIGRATION_CHECK_SECONDS = 8
+MIGRATION_CHECK_SECONDS = 24
 
 
 class Actions:
