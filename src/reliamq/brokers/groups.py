@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from reliamq.brokers.contract import Brokers
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import Backend, ConfigurationError, GroupListing, ListsGroups, ReliamqError, TopicSpec, return_topic
 
@@ -87,7 +87,7 @@ async def list_broker_groups(backend: Backend, topics: Sequence[str]) -> Mapping
 
     seconds = TIMEOUT_SECONDS + SECONDS_PER_TOPIC * len(topics)
     try:
-        async with asyncio.timeout(seconds):
+        async with inactivity_timeout(seconds):
             return await _list_permitted(backend, topics)
     except TimeoutError:
         return dict.fromkeys(

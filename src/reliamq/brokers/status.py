@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.spi import Backend, BrokerUnavailable, GroupStatus, StatusReader, TellsStatus, TopicSpec
 
 __all__ = ["BrokerStatus", "open_group_reader"]
@@ -52,7 +52,7 @@ async def open_group_reader(
             return None
 
         try:
-            async with asyncio.timeout(seconds):
+            async with inactivity_timeout(seconds):
                 reader = reader or await stack.enter_async_context(backend.status())
                 return await reader.read(select(specs))
         except TimeoutError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, GroupListing, KnowsIdentity, ReliamqError
@@ -61,7 +61,7 @@ async def identify(backend: Backend) -> str:
     """Return the identity of a single broker, or a stand-in. Raises BrokerUnavailable or TimeoutError."""
     if isinstance(backend, KnowsIdentity):
         try:
-            async with asyncio.timeout(IDENTITY_TIMEOUT_SECONDS):
+            async with inactivity_timeout(IDENTITY_TIMEOUT_SECONDS):
                 await require_checked(backend)
                 return await backend.read_identity()
         except ConfigurationError as error:

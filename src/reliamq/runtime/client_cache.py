@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.runtime.sharing import Instance
 from reliamq.runtime.tasks import keep_until_it_ends, run_shielded
 
@@ -63,8 +64,8 @@ def borrow(
 class ClientCache:
     """The clients of one event loop.
 
-    A client is checked before each reuse. It is evicted if the check fails, or if a user fails or is cancelled. An
-    evicted client stays open until its other users have finished.
+    A client is checked before each reuse. It is evicted if the check or a user fails. Without a check, it is also
+    evicted if a user is cancelled. An evicted client stays open until its other users have finished.
     """
 
     def __init__(self) -> None:
@@ -91,7 +92,7 @@ class ClientCache:
         """See `borrow`."""
         cached = self._clients.get(key)
         if cached is not None and cached.is_open and is_usable is not None:
-            with self._using(key, cached):
+            with self._using(key, cached, is_checked=True):
                 if not await _passes(is_usable, await cached.wait_until_open()):
                     self._evict(key, cached)
 
@@ -100,7 +101,7 @@ class ClientCache:
             instance.acquire()
             self._clients[key] = instance
 
-        with self._using(key, instance):
+        with self._using(key, instance, is_checked=is_usable is not None):
             yield await instance.wait_until_open()
 
     def clear(self) -> None:
@@ -116,12 +117,13 @@ class ClientCache:
             await run_shielded(asyncio.wait(self._closing.copy()))
 
     @contextmanager
-    def _using(self, key: Hashable, instance: Instance[Any]) -> Iterator[None]:
+    def _using(self, key: Hashable, instance: Instance[Any], *, is_checked: bool) -> Iterator[None]:
         instance.acquire()
         try:
             yield
-        except (Exception, asyncio.CancelledError):
-            self._evict(key, instance)
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, Exception) or not is_checked:
+                self._evict(key, instance)
             raise
         finally:
             self._release(instance)
@@ -141,7 +143,7 @@ class ClientCache:
 
 async def _passes(is_usable: Callable[[Client], Awaitable[bool]], client: Client) -> bool:
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+        async with inactivity_timeout(CHECK_TIMEOUT_SECONDS):
             return await is_usable(client)
     except Exception as error:  # if the cause lasts, opening the new client raises it
         logger.debug("replacing a client that does not respond: %s", summarize_error(error))

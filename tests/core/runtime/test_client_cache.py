@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from reliamq.runtime.client_cache import ClientCache, borrow
+from reliamq.runtime.inactivity import note_reply
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
@@ -37,7 +38,10 @@ class Server:
     async def is_usable(self, client: int) -> bool:
         if self.state == "silent":
             await anyio.sleep_forever()
-        return self.state == "up"
+        for _ in range(3 if self.state == "slow" else 0):
+            await anyio.sleep(2)
+            note_reply()
+        return self.state in ("up", "slow")
 
     async def call(self, seconds: float = 0.0) -> int:
         async with borrow(Server.connect, self, self.is_usable) as client:
@@ -83,8 +87,25 @@ async def test_a_failure_to_connect_is_not_cached() -> None:
         assert await server.call() == 1
 
 
-async def test_the_client_of_a_cancelled_call_is_replaced_but_stays_open_for_its_other_user() -> None:
+async def test_a_slow_check_passes_while_the_server_replies() -> None:
     async with in_job() as server:
+        await server.call()
+        server.state = "slow"
+
+        assert await server.call() == 1
+
+
+async def test_the_client_of_a_cancelled_call_is_kept_if_it_passes_its_check() -> None:
+    async with in_job() as server:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(server.call(60), 1)
+
+        assert await server.call() == 1
+
+
+async def test_without_a_check_it_is_replaced_but_stays_open_for_its_other_user() -> None:
+    async with in_job() as server:
+        server.is_usable = None
         other = asyncio.create_task(server.call(60))
         with suppress(TimeoutError):
             await asyncio.wait_for(server.call(60), 1)
