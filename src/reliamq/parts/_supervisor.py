@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import HANDOVER_SECONDS, REJOIN_SECONDS, Presence
+from reliamq.parts.presence import HANDOVER_SECONDS, MAX_REJOIN_SECONDS, REJOIN_SECONDS, Presence
 from reliamq.parts.shares import Share
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
@@ -20,14 +20,18 @@ from reliamq.runtime.tasks import end_tasks
 
 __all__ = ["PartitionSupervisor"]
 
-MAX_BACKOFF_SECONDS = 5.0
-"""The longest delay before a partition is acquired again. An attempt that lasts longer resets the backoff."""
 REVOCATION_CHECK_SECONDS = 0.2
 RELEASE_TIMEOUT_SECONDS = 10.0
 
 
 class RevocablePartition(Share[Any], Protocol):
-    """One attempt to own a partition. Its `str` names it in the log."""
+    """One attempt to own a partition. Its `str` names it in the log.
+
+    Attributes:
+        has_consumed: Whether the attempt has succeeded.
+    """
+
+    has_consumed: bool
 
     def retire(self) -> None:
         """Start releasing the partition. `retiring` is set once it delivers no more messages."""
@@ -54,7 +58,7 @@ class PartitionSupervisor(Presence, Generic[P]):
         self._has_handed_over = asyncio.Event()  # the backend clears it on joining, and sets it after the handover
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._backoffs = defaultdict[int, RetryDelay](
-            partial(RetryDelay, first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS)
+            partial(RetryDelay, first=REJOIN_SECONDS, ceiling=MAX_REJOIN_SECONDS)
         )
 
     @abstractmethod
@@ -124,7 +128,7 @@ class PartitionSupervisor(Presence, Generic[P]):
 
     async def _back_off(self, partition: P, began: float) -> None:
         backoff = self._backoffs[partition.number]
-        if time.monotonic() - began > MAX_BACKOFF_SECONDS:
+        if partition.has_consumed and time.monotonic() - began > MAX_REJOIN_SECONDS:
             backoff.reset()
 
         left = backoff.longer()

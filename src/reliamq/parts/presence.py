@@ -23,7 +23,7 @@ IDLE_SECONDS = 2.0
 HANDOVER_SECONDS = 3.0
 """The longest time for which a stopping consumer keeps serving its partitions."""
 REJOIN_SECONDS = 0.2
-MAX_REJOIN_SECONDS = 15.0
+MAX_REJOIN_SECONDS = 5.0
 
 
 class Presence(ABC):
@@ -33,7 +33,7 @@ class Presence(ABC):
         label: The name of the consumer in the log.
         logger: The logger of the backend.
         failures: The exceptions that the client raises when the broker or the network fails.
-        rejoin_seconds: The delay before rejoining after a failure. It doubles each time, up to 15 s.
+        rejoin_seconds: The delay before rejoining after a failure. It doubles each time, up to 5 s.
 
     Attributes:
         changed: Wakes the tasks that wait for messages. It is set when messages arrive, when partitions are reassigned,
@@ -157,7 +157,6 @@ class Presence(ABC):
         backoff = RetryDelay(first=self._rejoin_seconds, ceiling=MAX_REJOIN_SECONDS)
         while not self.stopping:  # the client may have swallowed the cancellation
             await self._wanted.wait()
-            began = time.monotonic()
             self._has_worked = self._has_worked or self.had_share
             self.had_share = False
 
@@ -166,7 +165,7 @@ class Presence(ABC):
                     self._wanted.clear()
                 continue
 
-            if self.had_share or time.monotonic() - began > MAX_REJOIN_SECONDS:
+            if self.had_share:
                 backoff.reset()
             await asyncio.sleep(backoff.longer())
 

@@ -20,6 +20,7 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from reliamq.parts.tls import placeholder_ssl_context
 from reliamq.runtime.client_cache import borrow
+from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.tasks import background_tasks
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.login import Login, current_login
@@ -152,10 +153,8 @@ class ManagementClient:
         return self
 
     async def is_usable(self) -> bool:
-        """Return whether the connection is kept open, and the API accepts the credentials, which are current."""
-        if self._has_failed:
-            return False
-        return await current_login(self._settings) == self._login and await self.check_access() is self
+        """Return whether the connection is kept open, and the credentials are current."""
+        return not self._has_failed and await current_login(self._settings) == self._login
 
     async def keep_alive(self) -> None:
         """Keep the connection open, by requesting the headers of a static page, until a request fails."""
@@ -223,6 +222,7 @@ class ManagementClient:
             detail = f"no response from {self._address}: {str(error) or type(error).__name__}"
             raise ManagementError(detail, ENABLE_PLUGIN, reached=False) from error
 
+        note_reply()
         if response.status_code != HTTPStatus.OK:
             raise self._status_error(response)
 

@@ -30,6 +30,8 @@ __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 T = TypeVar("T")
 TEXT = media_type("text/plain")
 NO_HEADERS = header_table(())
+READ_TIMEOUT_FACTOR = 3
+"""A read may take this many request timeouts, because it waits for those of other processes."""
 
 
 class RabbitmqCheckpoints:
@@ -79,7 +81,7 @@ class RabbitmqCheckpoints:
     async def _read_and_compact(self, writer: Channel, queue: str) -> int:
         records: list[Received] = []
         async with open_journal(writer.owner, self._settings, queue, records.append, writer) as journal:
-            await await_reply(journal.read_earlier(), self._settings.request_timeout_seconds)
+            await await_reply(journal.read_earlier(), READ_TIMEOUT_FACTOR * self._settings.request_timeout_seconds)
 
             ordered = sorted(records, key=_value_of)
             if len(ordered) > 1:

@@ -312,6 +312,10 @@ class RabbitmqMetadata:
             try:
                 yield self._connection
             except BaseException as error:
+                is_answering = self._connection.has_answered_within(self._settings.request_timeout_seconds)
+                if is_answering and not isinstance(error, ConnectionLost):
+                    raise  # the broker is only slow, and will close the channel
+
                 if isinstance(error, TimeoutError | ConnectionLost):
                     avoid_node(self._connection)
                 await self.aclose()  # a consumer that could not be closed would block other processes

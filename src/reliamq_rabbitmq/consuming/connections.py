@@ -7,6 +7,7 @@ existing ones are closed, unresponsive, blocked, or at the broker's `channel_max
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +16,7 @@ from math import inf
 
 from reliamq.runtime.sharing import Instance
 from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_rabbitmq.consuming.heartbeats import Heartbeats
 from reliamq_rabbitmq.consuming.queue_monitor import QueueMonitor
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -25,11 +27,13 @@ from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["ConnectionPair", "ConnectionPool"]
 
+logger = logging.getLogger("reliamq.rabbitmq")
 CHANNELS_PER_PARTITION = 3
 """For its queue, its ledger, and a lookup."""
 CHANNELS_PER_CONSUMER = 4
 """For heartbeats and lookups, with a margin for channels that are closing."""
 BLOCKED_CHECK_SECONDS = 0.2
+SEARCH_PAUSE_SECONDS = 2.0
 
 
 class ConnectionPair:
@@ -40,6 +44,7 @@ class ConnectionPair:
         reserved: How many channels its consumers may need.
         is_retired: Whether it takes no more consumers.
         served_at: When a probe was last sent that the broker then confirmed, on the monotonic clock.
+        answered_at: When a queue last confirmed a probe, however late, or delivered a message.
     """
 
     def __init__(self, settings: RabbitmqSettings, consuming: Connection, publishing: Connection) -> None:
@@ -47,11 +52,15 @@ class ConnectionPair:
         self.consuming = consuming
         self.publishing = publishing
         self.heartbeats = Heartbeats()
-        self.queues = QueueMonitor(consuming, settings)
+        self.queues = QueueMonitor(consuming)
         self.reserved = 0
         self.is_retired = False
         self.opened_at = time.monotonic()
         self.served_at = -inf
+        self.answered_at = -inf
+        self._silent_at = -inf
+        self._search: asyncio.Task[None] | None = None
+        self._has_other_node = False
         self._spare_writers: list[Channel] = []
 
     @property
@@ -60,6 +69,39 @@ class ConnectionPair:
 
     def has_room(self, channels: int) -> bool:
         return self.is_open and not self.is_retired and self.reserved + channels <= self.consuming.channel_max
+
+    def is_stalled(self, unserved_seconds: float, limit: float) -> bool:
+        """Return whether new connections would help a node that has served no consumer for this long. Poll this.
+
+        A node on the minority side of a network partition keeps sending heartbeats. A completely silent node is left
+        only for another that accepts a connection. Otherwise it is probably frozen, and will continue where it stopped.
+        """
+        if not self._is_silent(limit):
+            return min(unserved_seconds, time.monotonic() - self._silent_at) >= limit
+
+        self._silent_at = time.monotonic()
+        if unserved_seconds < limit:
+            return False
+        if self._search is None or self._search.done():
+            self._search = asyncio.create_task(self._search_node(limit), name="search for another RabbitMQ node")
+        return self._has_other_node
+
+    def _is_silent(self, limit: float) -> bool:
+        longest = max(self.consuming.silent_seconds, self.publishing.silent_seconds)
+        return longest > min(self._settings.heartbeat_seconds, limit)
+
+    async def _search_node(self, limit: float) -> None:
+        avoid_node(self.consuming)
+        try:
+            async with open_connection(self._settings, "search for another node"):
+                self._has_other_node = self._is_silent(limit)
+        except (BrokerUnavailable, ConfigurationError) as error:
+            logger.debug("no other node accepts a connection: %s", error)
+        await asyncio.sleep(SEARCH_PAUSE_SECONDS)
+
+    async def end_search(self) -> None:
+        if self._search is not None:
+            await end_tasks({self._search})
 
     async def abandon(self) -> None:
         """Close both connections, so that the broker releases all their partitions, and avoid their node."""
@@ -77,8 +119,8 @@ class ConnectionPair:
             writer = await self._get_writer()
             yield writer
         except TimeoutError:
-            # A node that still confirms probes is only slow. Another pair would add heartbeats to all workers.
-            if time.monotonic() - self.served_at > self._settings.request_timeout_seconds:
+            # A node whose queues still answer is only slow. Another pair would add heartbeats to all workers.
+            if time.monotonic() - self.answered_at > self._settings.request_timeout_seconds:
                 self.is_retired = True
             raise
         finally:
@@ -148,4 +190,7 @@ async def _open_pair(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[
 
         pair = ConnectionPair(settings, consuming, publishing)
         async with background_tasks(pair.heartbeats.run(), pair.queues.run(), name=f"RabbitMQ {purpose}"):
-            yield pair
+            try:
+                yield pair
+            finally:
+                await pair.end_search()

@@ -229,7 +229,8 @@ class MemberList:
 
     def needs_own_heartbeat(self, now: float) -> bool:
         """Return whether the heartbeats in other groups cannot stand in for this consumer's."""
-        awaits_echo = self._missed_echoes > 0 and now - self._echo_pending_since > HEARTBEAT_SECONDS / 2
+        # The intervals double, because the broker is more likely to be slow than to have lost a heartbeat
+        awaits_echo = self._missed_echoes > 0 and now - self._echo_pending_since > 2**self._missed_echoes
         return awaits_echo or self._has_old_member or self._is_asked or now < self._asks_until
 
     def check_members(self, now: float) -> None:
@@ -251,7 +252,7 @@ class MemberList:
 
         They go out on one connection and return on the other, which a load balancer may have put on another node.
         """
-        return time.monotonic() - self._echo_pending_since if self._missed_echoes > MAX_MISSED_HEARTBEATS else 0.0
+        return time.monotonic() - self._echo_pending_since if self._missed_echoes > LATE_HEARTBEATS else 0.0
 
     @property
     def interval(self) -> float:

@@ -35,7 +35,7 @@ from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.handovers import handover_delay, leaving_delay
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.member_list import MemberList, new_identity, open_member_list
-from reliamq_rabbitmq.consuming.partition import Partition
+from reliamq_rabbitmq.consuming.partition import SLOW_FACTOR, Partition
 from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.reports import PartitionReport
 from reliamq_rabbitmq.consuming.worker import Worker
@@ -132,7 +132,7 @@ class Membership(PartitionSupervisor[Partition]):
 
     async def join(self) -> None:
         """Join the group, consume the assigned partitions, and leave once this consumer is idle."""
-        # If this group's queues have cost all consumers their connections, they must not do so again
+        # A channel that waits for an unresponsive queue may hold up its whole connection
         pool = self._worker.connections
         if self._needs_isolation:
             pool = ConnectionPool(self._settings, f"consumer of {self._group}@{self._topic}")
@@ -264,10 +264,10 @@ class Membership(PartitionSupervisor[Partition]):
                 if heartbeats.done():
                     heartbeats.result()
                     raise ConnectionLost("group heartbeats stopped")
-                await self._disconnect_if_stalled(context, member_list)
+                await self._leave_if_stalled(context, member_list)
         finally:
-            # If the node has served another group since a probe failed, the fault lies with this group's queues
-            if time.monotonic() - context.pair.served_at < self.probe.failing_seconds - ELECTION_SECONDS / 2:
+            # If the node has served another group long after a probe failed, the fault lies with this group's queues
+            if time.monotonic() - context.pair.served_at < self.probe.failing_seconds - 2 * ELECTION_SECONDS:
                 self._needs_isolation = True
             await end_tasks({heartbeats, probing})
 
@@ -295,17 +295,28 @@ class Membership(PartitionSupervisor[Partition]):
         except CLIENT_ERRORS as error:  # the partition's next owner reports a lasting failure
             logger.debug("%s: cannot look up the owner of its first partition: %r", self.label, error)
 
-    async def _disconnect_if_stalled(self, context: ConsumerContext, member_list: MemberList) -> None:
-        """Close both connections and raise ConnectionLost if they are open but have been stalled for too long."""
-        # A node on the minority side of a network partition keeps sending AMQP heartbeats
-        limit = self._settings.request_timeout_seconds + ELECTION_SECONDS
-        if max(member_list.silent_seconds, self.probe.failing_seconds) < limit:
+    async def _leave_if_stalled(self, context: ConsumerContext, member_list: MemberList) -> None:
+        """Raise ConnectionLost if the broker has stopped serving this group, unless it is only slow or frozen."""
+        stalled_seconds = max(member_list.silent_seconds, self.probe.failing_seconds)
+        if not stalled_seconds:
             return
 
-        self.joined = False
-        # Closing them first spares each partition and each channel its own timeout
-        await context.pair.abandon()
-        raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
+        pair = context.pair
+        now = time.monotonic()
+        limit = self._settings.request_timeout_seconds + ELECTION_SECONDS
+        unserved_seconds = max(
+            min(member_list.silent_seconds, now - pair.heartbeats.echoed_at),
+            min(self.probe.failing_seconds, now - pair.answered_at),
+        )
+        if pair.is_stalled(unserved_seconds, limit):
+            self.joined = False
+            await pair.abandon()  # closing them first spares each partition and each channel its own timeout
+            raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
+
+        is_overtaken = pair.served_at > now - stalled_seconds + limit
+        if is_overtaken or stalled_seconds > SLOW_FACTOR * self._settings.request_timeout_seconds:
+            self.joined = False
+            raise ConnectionLost(f"the group's queues have not responded for {stalled_seconds:.0f} s")
 
     def _rebalance(self, context: ConsumerContext, member_list: MemberList, count: int) -> None:
         """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""

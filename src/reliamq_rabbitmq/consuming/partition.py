@@ -15,7 +15,6 @@ from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Message
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
 from reliamq_rabbitmq.consuming.spill import BodyStore
@@ -28,13 +27,12 @@ from reliamq_rabbitmq.wire.connection import (
     close_channel,
     describe_error,
     new_channel,
-    temporary_channel,
 )
 from reliamq_rabbitmq.wire.external import decode_external
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.records import decode_message, display_headers, fingerprint
 
-__all__ = ["Partition"]
+__all__ = ["SLOW_FACTOR", "Partition"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 RELEASE_GRACE_SECONDS = 2.0
@@ -47,7 +45,8 @@ BLOCKED_CHECK_SECONDS = 2.0
 FLUSH_SECONDS = 5.0
 """How long closing a channel waits for the queue to apply its acknowledgements."""
 MAINTENANCE_SECONDS = 30.0
-FAILED_CHECKS_TO_WARN = 3
+SLOW_FACTOR = 6
+"""A partition waits this many request timeouts for a slow broker, because acquiring it again would be more work."""
 
 
 class Partition:
@@ -80,8 +79,7 @@ class Partition:
         self._moving: asyncio.Task[None] | None = None
         self._has_slot = False
         self._after_release = ExitStack()
-        self._failed_checks = 0
-        self._may_be_deleted = False
+        self._deletion: ChannelNotFoundEntity | None = None
         self._delivered_at = 0.0
         self.has_consumed = False
         self.window: PartitionWindow | None = None
@@ -225,35 +223,13 @@ class Partition:
                 await self._catch_up(journal, window)
                 await self._renew(window)
 
-            if self._may_be_deleted:
-                self._may_be_deleted = False
-                await self._check_queues_exist()
+            if self._deletion is not None:
+                raise self._deletion
 
-    def _handle_check(self, all_exist: bool) -> None:
-        self._may_be_deleted = not all_exist
-        if all_exist:
-            self._failed_checks = 0
-        if not all_exist or (self.window is not None and self.window.has_ledger_changes):
+    def _handle_check(self, deletion: ChannelNotFoundEntity | None) -> None:
+        self._deletion = deletion
+        if deletion is not None or (self.window is not None and self.window.has_ledger_changes):
             self._wakeup.set()
-
-    async def _check_queues_exist(self) -> None:
-        """Raise ChannelNotFoundEntity if the partition's queue or its ledger was deleted."""
-        context = self._context
-        try:
-            async with temporary_channel(context.connection, context.settings) as channel:
-                for queue in (context.queue(self.number), context.ledger(self.number)):
-                    await await_reply(
-                        channel.queue_declare(queue, passive=True), context.settings.request_timeout_seconds
-                    )
-        except CLIENT_ERRORS as error:
-            if isinstance(error, ChannelNotFoundEntity) and NO_QUEUE in str(error):
-                raise
-
-            self._failed_checks += 1  # one failure is usually an outage, which the consumer reports
-            level = logging.WARNING if self._failed_checks == FAILED_CHECKS_TO_WARN else logging.DEBUG
-            logger.log(level, "%s: cannot check whether it exists: %r", self, error)
-        else:
-            self._failed_checks = 0
 
     async def _catch_up(self, journal: Journal, window: PartitionWindow) -> None:
         if not self._ledger.is_open and not await self._context.writer.is_blocked():
@@ -381,6 +357,7 @@ class Partition:
             message, tracking_id = decode_external(self._context.topic, received, external)
 
         self._delivered_at = time.monotonic()
+        self._context.pair.answered_at = self._delivered_at
         carried = decode_attempt_headers(received.headers)
         if (
             self.window.add_delivery(received, message, carried, now=self._delivered_at, tracking_id=tracking_id)
@@ -456,9 +433,8 @@ class Partition:
         if up_to is not None or tags:
             await channel.ack(tags, up_to=up_to)
             settings = self._context.settings
-            await await_reply(
-                channel.flush(settings.prefetch), settings.request_timeout_seconds, lambda: self._delivered_at
-            )
+            seconds = SLOW_FACTOR * settings.request_timeout_seconds
+            await await_reply(channel.flush(settings.prefetch), seconds, lambda: self._delivered_at)
 
     async def _flush_acknowledgements(self, channel: Channel) -> None:
         """Keep the broker from discarding acknowledgements when the channel closes."""

@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Collection
 
+from reliamq.runtime.tasks import end_tasks
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.wire.channel import PublishResult
 from reliamq_rabbitmq.wire.journal import expired_marker
@@ -20,13 +21,15 @@ __all__ = ["Probe"]
 logger = logging.getLogger("reliamq.rabbitmq")
 INTERVAL_SECONDS = 5.0
 TIMEOUT_SECONDS = 5.0
+MAX_WAIT_SECONDS = 60.0
+"""A late confirmation shows that the broker is only slow, so a write is not repeated before this."""
 
 
 class Probe:
     """Writes an empty record to a ledger at intervals.
 
     Attributes:
-        is_passing: False from a write that was not confirmed in time until one that was.
+        is_passing: False from when a write is overdue or refused until one is confirmed in time.
     """
 
     def __init__(self, label: str) -> None:
@@ -36,7 +39,7 @@ class Probe:
 
     @property
     def failing_seconds(self) -> float:
-        """How long no write has been confirmed on the current connection; 0 if the latest write was."""
+        """How long no write has been confirmed on the current connection; 0 if the latest was, even late."""
         return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
 
     async def run(self, context: ConsumerContext, partitions: Collection[int]) -> None:
@@ -54,23 +57,41 @@ class Probe:
             if self.is_passing and not partitions and context.pair.queues.is_watching:
                 continue  # the owners probe this group's queues, and other groups probe these connections
 
-            started_at = time.monotonic()
-            is_passing = await self._is_served(context, min(partitions, default=0))
-            if is_passing:
-                self._failing_since = None
-                context.pair.served_at = started_at
-            elif self._failing_since is None:
-                self._failing_since = started_at
+            # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
+            if await context.writer.is_blocked():
+                self._pass()
+            else:
+                await self._write(context, min(partitions, default=0))
 
-            if self.is_passing and not is_passing:
-                logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
-            self.is_passing = is_passing
-
-    async def _is_served(self, context: ConsumerContext, partition: int) -> bool:
-        # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
-        if await context.writer.is_blocked():
-            return True
-
+    async def _write(self, context: ConsumerContext, partition: int) -> None:
+        started_at = time.monotonic()
         record = expired_marker(context.ledger(partition))
-        (result,) = await context.writer.publish([record], deadline=time.monotonic() + TIMEOUT_SECONDS)
-        return result is PublishResult.CONFIRMED or await context.writer.is_blocked()
+        writing = asyncio.create_task(context.writer.publish([record], deadline=started_at + MAX_WAIT_SECONDS))
+        try:
+            in_time, _ = await asyncio.wait({writing}, timeout=TIMEOUT_SECONDS)
+            while not (writing.done() and writing.result()[0] is PublishResult.CONFIRMED):
+                if await context.writer.is_blocked():
+                    self._pass()
+                    return
+
+                self._fail(started_at)
+                if writing.done() and writing.result()[0] is not PublishResult.CONFIRMED:
+                    return
+                await asyncio.wait({writing}, timeout=TIMEOUT_SECONDS)
+        finally:
+            await end_tasks({writing})
+
+        self._failing_since = None
+        self.is_passing = bool(in_time)
+        context.pair.served_at = max(context.pair.served_at, started_at)
+        context.pair.answered_at = time.monotonic()
+
+    def _pass(self) -> None:
+        self.is_passing = True
+        self._failing_since = None
+
+    def _fail(self, since: float) -> None:
+        if self.is_passing:
+            logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
+        self.is_passing = False
+        self._failing_since = self._failing_since or since

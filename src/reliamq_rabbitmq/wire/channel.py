@@ -30,6 +30,7 @@ from pamqp.base import Frame
 from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
+from reliamq.runtime.inactivity import note_reply
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.frames import Outgoing, encode_publish
 from reliamq_rabbitmq.wire.returns import PublishIndex
@@ -245,6 +246,8 @@ class Channel(ClientChannel):
                     await self._write(batch, pending)
                 if pending.left:
                     await self._wait_for_confirms(pending)
+                if not pending.left:
+                    note_reply()
         except TimeoutError:
             pass
         return pending.results
@@ -345,6 +348,7 @@ class Channel(ClientChannel):
         tag = frame.delivery_tag
         result = PublishResult.CONFIRMED if isinstance(frame, commands.Basic.Ack) else PublishResult.REFUSED
         self._last_confirm_at = time.monotonic()
+        self.owner.confirmed_at = self._last_confirm_at
         if not frame.multiple:
             self._resolve(tag, result)
             return

@@ -79,12 +79,16 @@ class ChannelPool:
         return channel.is_alive or await channel.is_blocked()
 
     async def _reopen(self, number: int) -> None:
-        """Reopen a channel, or the whole connection if it is closed or silent."""
-        silent = number in self._channels and self._channels[number].lost is None
-        if silent:
-            avoid_node(self._channels[number].owner)
+        """Reopen a channel, or the whole connection if it is closed or confirms nothing on any channel."""
+        silent = self._channels.get(number)
+        if silent is not None and silent.lost is None:
+            if time.monotonic() - silent.owner.confirmed_at < self._settings.request_timeout_seconds:
+                await close_channel(silent)
+            else:
+                avoid_node(silent.owner)
+                await self.close()
 
-        if silent or self._connection is None or not self._connection.is_opened:
+        if self._connection is None or not self._connection.is_opened:
             await self.close()
             await self.open()
             return

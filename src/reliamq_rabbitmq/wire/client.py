@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from math import inf
 from typing import cast
 
@@ -41,6 +42,7 @@ class Connection(aio_pika.Connection):
         room_lock: Held by the channel that waits for room in the write queue.
         opening_slots: Held by the channels that are being opened.
         channel_opened_at: When the broker last opened a channel, on the monotonic clock.
+        confirmed_at: When it last confirmed or refused a message on any channel.
     """
 
     def __init__(self, url: URL, name: str, ssl_context: ssl.SSLContext | None) -> None:
@@ -52,6 +54,7 @@ class Connection(aio_pika.Connection):
         self.room_lock = asyncio.Lock()
         self.opening_slots = asyncio.Semaphore(MAX_OPENING_CHANNELS)
         self.channel_opened_at = -inf
+        self.confirmed_at = -inf
 
     @property
     def underlying(self) -> aiormq.Connection:
@@ -69,6 +72,15 @@ class Connection(aio_pika.Connection):
     def close_reason(self) -> str:
         """The reply text with which the broker closed the connection, or empty."""
         return self._stream.reason
+
+    @property
+    def silent_seconds(self) -> float:
+        """The time since anything has arrived, including heartbeats."""
+        return time.monotonic() - self._stream.received_at
+
+    def has_answered_within(self, seconds: float) -> bool:
+        """Return whether the connection is open, and the broker has recently sent more than heartbeats."""
+        return self.is_opened and time.monotonic() - self._stream.answered_at < seconds
 
     @property
     def channel_max(self) -> int:

@@ -19,6 +19,7 @@ from yarl import URL
 
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.repeated_log import limit_repeats
+from reliamq.runtime.inactivity import inactivity_timeout, note_reply
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -93,6 +94,8 @@ async def await_reply(
             await close_in_time(end_tasks({request}), "a request to the broker")
 
     try:
+        if not request.cancelled():
+            note_reply()
         return request.result()
     except asyncio.CancelledError as error:  # aiormq raises it for a dead connection, although no task was cancelled
         raise ConnectionLost("the connection to the broker was lost") from error
@@ -171,7 +174,8 @@ async def _connect_to(
     source = settings.credential_source
     connection = Connection(_url(settings, login, server), f"reliamq {purpose}", context)
     try:
-        await await_reply(connection.connect(), settings.request_timeout_seconds)
+        async with inactivity_timeout(settings.request_timeout_seconds):
+            await await_reply(connection.connect(), None)
     except CLIENT_ERRORS as error:
         if source is not None and isinstance(error, LOGIN_ERRORS):
             source.rejected()

@@ -11,13 +11,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import struct
-from collections.abc import Callable
+import time
+from math import inf
 from typing import Any
 
 from aiormq.connection import TransportFactory
 from pamqp.header import ContentHeader
 from yarl import URL
 
+from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.transports import abort_transport
 from reliamq_rabbitmq.wire.frames import DEFAULT_FLAGS, END, HEADER, HEADERS, METHOD, header_table
 
@@ -30,6 +32,7 @@ UNREADABLE = "unreadable-properties"
 # The class and method ids of `basic.deliver` and `connection.close`
 DELIVER = struct.pack(">HH", 60, 60)
 CLOSE = struct.pack(">HH", 10, 50)
+HEARTBEAT_FRAME = struct.pack(">BHI", 8, 0, 0) + END
 
 REPLY_CODE_BYTES = 2
 CONSUMER_TAG_OFFSET = 4
@@ -51,20 +54,25 @@ class LenientTransport(TransportFactory):
 
     Attributes:
         reason: The reply text with which the broker closed the connection, or empty. aiormq does not always report it.
+        received_at: When anything last arrived, on the monotonic clock.
+        answered_at: The same, without heartbeats.
     """
 
     def __init__(self, transport: TransportFactory) -> None:
         self._transport = transport
         self._writer: asyncio.StreamWriter | None = None
         self.reason = ""
+        self.received_at = -inf
+        self.answered_at = -inf
 
     async def create(self, url: URL, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect as the wrapped transport does."""
         reader, writer = await self._transport.create(url, **options)
         self._writer = writer
+        note_reply()
 
         # Filtering on arrival is cheaper than wrapping the reads, of which aiormq makes nine for each message
-        frames = _FrameFilter(reader, self._set_reason)
+        frames = _FrameFilter(reader, self)
         reader.feed_data = frames.feed_data  # type: ignore[method-assign, assignment]
         reader.feed_eof = frames.feed_eof  # type: ignore[method-assign]
         return reader, writer
@@ -74,26 +82,28 @@ class LenientTransport(TransportFactory):
         if self._writer is not None:
             abort_transport(self._writer.transport)
 
-    def _set_reason(self, reason: str) -> None:
-        self.reason = reason
-
 
 class _FrameFilter:
     """Splits incoming bytes into frames, and forwards only frames that aiormq can decode.
 
     Args:
         reader: The stream from which aiormq reads.
-        on_close: Called with the broker's reply text when it closes the connection.
+        transport: Records what has arrived.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, on_close: Callable[[str], None]) -> None:
-        self._report_close = on_close
+    def __init__(self, reader: asyncio.StreamReader, transport: LenientTransport) -> None:
+        self._transport = transport
         self._feed_data = reader.feed_data
         self._feed_eof = reader.feed_eof
         self._buffer = bytearray()
 
     def feed_data(self, data: bytes) -> None:
         """Forward complete frames, replacing those that aiormq cannot decode, and buffer the rest."""
+        self._transport.received_at = time.monotonic()
+        if data != HEARTBEAT_FRAME:
+            self._transport.answered_at = self._transport.received_at
+            note_reply()  # this runs in the context of the task that has connected, so it covers the handshake
+
         buffer = self._buffer
         buffer += data
         offset = 0
@@ -116,7 +126,7 @@ class _FrameFilter:
                     forwarded = end
             elif kind == METHOD and buffer.startswith(CLOSE, start):
                 text = start + len(CLOSE) + REPLY_CODE_BYTES + 1
-                self._report_close(buffer[text : text + buffer[text - 1]].decode(errors="replace"))
+                self._transport.reason = buffer[text : text + buffer[text - 1]].decode(errors="replace")
             offset = end
 
         self._feed_data(buffer[forwarded:offset])

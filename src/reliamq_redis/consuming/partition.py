@@ -52,6 +52,7 @@ MAX_POLL_SECONDS = 5.0
 """The longest interval between checks for due postponed retries. A retry stored in between is due later than that."""
 FRESH_LEASE_SECONDS = 0.1
 """A lease that was renewed this recently needs no request only to renew it."""
+SLOW_REPLY_SECONDS = 1.0
 MAX_FAILED_READS = 4
 """After this many consecutive error replies to blocking reads, the partition's stream is checked on its own."""
 MAX_NEW_BATCH = 250
@@ -91,6 +92,7 @@ class StreamPartition:
         retry_log: Logs requests that fail and are retried. All partitions of a consumer use the same one.
 
     Attributes:
+        has_consumed: Whether the partition was acquired.
         retiring: Whether the partition is being released. No more messages are delivered or started then.
         settled: Set whenever a delivery is settled.
     """
@@ -107,6 +109,7 @@ class StreamPartition:
         retry_log: OutageLog,
     ) -> None:
         self.number = lease.keys.partition_number
+        self.has_consumed = False
         self.retiring = False
         self.settled = asyncio.Event()
 
@@ -150,6 +153,7 @@ class StreamPartition:
                 await self._recover(window, self._recover_after)
 
             self._window = window  # messages can be delivered from here on
+            self.has_consumed = True
             self._presence.had_share = True
             self._presence.changed.set()
 
@@ -292,6 +296,8 @@ class StreamPartition:
             return
 
         seconds = seconds_until_turn(self._lease.keys.stream, min(self._lease.seconds / 3, MAX_POLL_SECONDS))
+        if self._lease.age > SLOW_REPLY_SECONDS:  # the next request may be slow too, and must not outlast the lease
+            seconds = min(seconds, max(RETRY_SECONDS, self._lease.seconds / 3 - self._lease.age))
         if next_retry_ms >= 0:
             seconds = min(seconds, max(0.005, next_retry_ms / 1000))
 

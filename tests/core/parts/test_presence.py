@@ -1,11 +1,12 @@
-"""The errors of a consumer that cannot join its group."""
+"""The errors and the backoff of a consumer that cannot join its group."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Iterator
-from itertools import chain, repeat
+from itertools import chain, pairwise, repeat
 
 import anyio
 import pytest
@@ -71,3 +72,21 @@ async def test_a_permission_that_a_running_consumer_loses_is_a_transient_error()
 
 async def test_an_outage_at_startup_is_a_transient_error() -> None:
     assert isinstance(await first_error(Consumer(OSError("unreachable"))), BrokerUnavailable)
+
+
+@pytest.mark.parametrize("attempt_seconds", [0, 20])
+async def test_failed_joins_back_off_to_a_few_seconds_however_long_they_take(attempt_seconds: float) -> None:
+    started_at = []
+
+    class Failing(Consumer):
+        async def join(self) -> None:
+            started_at.append(time.monotonic())
+            await anyio.sleep(attempt_seconds)
+            raise TimeoutError
+
+    consumer = Failing(None)
+    with consumer.asking(), anyio.move_on_after(600):
+        await consumer.stay()
+
+    delays = [later - earlier - attempt_seconds for earlier, later in pairwise(started_at)]
+    assert 2.4 < min(delays[5:]) <= max(delays) < 5.1

@@ -41,6 +41,8 @@ class Proxy:
         self.bytes_up = 0
         self.bytes_down = 0
         self._delay = 0.0
+        self._thawed = asyncio.Event()
+        self._thawed.set()
         self._dropping: set[Direction] = set()
         self._remaining: int | None = None
         self._writers: set[asyncio.StreamWriter] = set()
@@ -96,6 +98,10 @@ class Proxy:
         """Delay every chunk by this long."""
         self._delay = seconds
 
+    def freeze(self) -> None:
+        """Hold back all data until `heal`, as a stopped server does."""
+        self._call(self._thawed.clear)
+
     def heal(self) -> None:
         """End all faults. If data was being discarded, reset the open connections."""
         self._call(self._heal)
@@ -112,6 +118,7 @@ class Proxy:
 
     async def _heal(self) -> None:
         """End the faults in the same step as the reset, because a client may reconnect at once."""
+        self._thawed.set()
         if self._dropping:
             self._reset_all()
         self._dropping = set()
@@ -182,6 +189,7 @@ class Proxy:
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
         with suppress(OSError):
             while chunk := await reader.read(CHUNK):
+                await self._thawed.wait()
                 if self._delay:
                     await asyncio.sleep(self._delay)
                 if direction in self._dropping:

@@ -1,0 +1,95 @@
+"""A worker keeps its connections and partitions while the broker is slow, frozen or at a limit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from reliamq.spi import Ack
+from reliamq_rabbitmq.consuming.probe import Probe
+from reliamq_rabbitmq.consuming.queue_monitor import QueueMonitor
+from tests.backends.rabbitmq.conftest import LEASE, take
+from tests.backends.rabbitmq.test_sharing import TOPICS, backend, consuming, new_backend, proxy, publish  # noqa: F401
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.usefixtures("backend")]
+
+
+def count_calls(monkeypatch, owner, name):
+    """Return a list that grows whenever an async method has returned."""
+    method = getattr(owner, name)
+    calls = []
+
+    async def count(*arguments):
+        await method(*arguments)
+        calls.append(name)
+
+    monkeypatch.setattr(owner, name, count)
+    return calls
+
+
+@pytest.fixture
+def impatient_probes(monkeypatch):
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.membership.ELECTION_SECONDS", 0)
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("impatient_probes")
+async def test_late_confirmations_cost_no_connection(rabbitmq, proxy, monkeypatch, caplog):  # noqa: F811
+    worker = new_backend(rabbitmq, rabbitmq.proxied_url, request_timeout_seconds=5)
+    async with consuming(worker) as handled:
+        proxy.delay(0.15)
+        probes = count_calls(monkeypatch, Probe, "_write")
+        await eventually(lambda: len(probes) > 20 * len(TOPICS))
+
+        await publish(new_backend(rabbitmq))
+        await eventually(lambda: set(handled) == set(TOPICS))
+
+    assert "not ready" in caplog.text
+    assert proxy.accepted == 2
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("impatient_probes")
+async def test_a_worker_continues_where_it_was_after_the_only_node_was_frozen(rabbitmq, proxy, caplog):  # noqa: F811
+    caplog.set_level(logging.DEBUG, "reliamq.rabbitmq")
+    worker = new_backend(rabbitmq, rabbitmq.proxied_url, request_timeout_seconds=4, heartbeat_seconds=600)
+    await publish(new_backend(rabbitmq))
+
+    async with worker.subscription("a", "g", lease=LEASE) as consumer:
+        (delivery,) = await take(consumer, 1)
+        proxy.freeze()
+        settling = asyncio.create_task(consumer.settle([Ack(delivery)]))
+        await eventually(lambda: "no other node accepts a connection" in caplog.text or settling.done())
+
+        proxy.heal()
+        assert await settling == []
+        await publish(new_backend(rabbitmq))
+        (following,) = await take(consumer, 1)
+
+    assert following.message.id != delivery.message.id
+    assert "out of the group" not in caplog.text
+
+
+async def test_a_worker_goes_on_at_its_users_channel_limit(rabbitmq, monkeypatch, caplog):
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.queue_monitor.CHECK_SECONDS", 0.1)
+    checks = count_calls(monkeypatch, QueueMonitor, "_check")
+
+    with rabbitmq.user() as user:
+        async with consuming(new_backend(rabbitmq, rabbitmq.url_as(user))) as handled:
+            await publish(new_backend(rabbitmq))
+            await eventually(lambda: len(handled) == len(TOPICS))
+
+            rabbitmq.call(f"user-limits/{user}/max-channels", "PUT", {"value": 1})
+            rabbitmq.synchronize()
+            checks.clear()
+            await eventually(lambda: len(checks) >= 3 or "out of the group" in caplog.text)
+
+            assert "out of the group" not in caplog.text
+            await publish(new_backend(rabbitmq))
+            await eventually(lambda: len(handled) == 2 * len(TOPICS))
+            rabbitmq.call(f"user-limits/{user}/max-channels", "DELETE")
