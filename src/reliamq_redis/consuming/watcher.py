@@ -26,6 +26,8 @@ MAX_READS = 8
 """The limit of concurrent reads, and so of their connections, for one server or hash slot."""
 REPLACE_AFTER_SECONDS = 0.01
 """At that limit, a stream waits this long for a read to return. Then a read is cancelled to make room."""
+HANDSHAKE_ROUND_TRIPS = 3
+"""On a slow server, it waits as long as replacing the connection of the cancelled read would take."""
 SPLIT_AFTER_ENTRIES = 32
 MIN_QUIET_STREAMS = 16
 """A read is split if so many entries came from a few streams, while at least so many other streams had none."""
@@ -53,7 +55,8 @@ class StreamWatcher:
         address = await self._servers.locate(stream)
         location = address, self._servers.slot_of(stream)
         if location not in self._groups:
-            self._groups[location] = _StreamGroup(partial(self._read, address))
+            round_trip_seconds = partial(self._servers.round_trip_seconds, address)
+            self._groups[location] = _StreamGroup(partial(self._read, address), round_trip_seconds)
 
         return await self._groups[location].wait(stream, position, wakeup)
 
@@ -80,8 +83,11 @@ class _StreamGroup:
     Each waiting consumer is covered by a read at or before its position, or its stream is in `_uncovered`.
     """
 
-    def __init__(self, read: Callable[[Positions], Awaitable[Mapping[str, str]]]) -> None:
+    def __init__(
+        self, read: Callable[[Positions], Awaitable[Mapping[str, str]]], round_trip_seconds: Callable[[], float]
+    ) -> None:
         self._read = read
+        self._round_trip_seconds = round_trip_seconds
         self._waiters: dict[str, dict[Wakeup, str]] = {}
         self._uncovered = set[str]()
         self._reads: dict[asyncio.Task[None], Positions] = {}
@@ -128,6 +134,9 @@ class _StreamGroup:
     def _take_uncovered(self) -> Positions:
         positions = self._earliest_positions(self._uncovered)
         self._uncovered.clear()
+        if self._scheduled is not None:
+            self._scheduled.cancel()
+            self._scheduled = None
         return positions
 
     # --- reads -----------------------------------------------------------------------------------------------------
@@ -135,11 +144,12 @@ class _StreamGroup:
     def _schedule_read(self) -> None:
         """Start a read soon, for all streams that are uncovered by then."""
         if self._scheduled is None:
-            delay = 0.0 if len(self._reads) < MAX_READS else REPLACE_AFTER_SECONDS
+            delay = 0.0
+            if len(self._reads) >= MAX_READS:
+                delay = max(REPLACE_AFTER_SECONDS, HANDSHAKE_ROUND_TRIPS * self._round_trip_seconds())
             self._scheduled = asyncio.get_running_loop().call_later(delay, self._start_read)
 
     def _start_read(self) -> None:
-        self._scheduled = None
         positions = self._take_uncovered()
         if not positions:
             return

@@ -20,6 +20,7 @@ from redis.maint_notifications import MaintNotificationsConfig
 
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.credentials import CredentialSource
+from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.transports import abort_transport
 from reliamq_redis.settings import RedisSettings
 
@@ -36,6 +37,7 @@ def make_client(
     """Create a client without connecting. If `context` is None, it does not use TLS."""
     secret = settings.password
     options: dict[str, Any] = {
+        "connection_class": _Connection,
         "client_name": "reliamq",
         "driver_info": None,  # CLIENT SETINFO would cost each connection a round trip
         "db": settings.database,
@@ -74,7 +76,15 @@ async def _log_in(source: CredentialSource, username: str | None, is_sentinel: b
         source.accepted()
 
 
-class _TlsConnection(SSLConnection):
+class _Connection(Connection):
+    """Restarts the inactivity timeouts at each step of the handshake, which takes several round trips."""
+
+    async def send_command(self, *args: Any, **kwargs: Any) -> None:
+        note_reply()
+        await super().send_command(*args, **kwargs)
+
+
+class _TlsConnection(_Connection, SSLConnection):
     """Uses reliamq's TLS context instead of the one that redis-py builds."""
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any) -> None:

@@ -21,6 +21,7 @@ from redis.asyncio import Redis
 from redis.exceptions import NoScriptError, ResponseError
 
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout, note_reply
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue
 from reliamq_redis.scripts import Script
@@ -160,6 +161,7 @@ class Connection:
                 packed = b"".join([pack_command(tuple(command)) for command in commands])
                 await self.raw.send_packed_command(packed, check_health=False)
                 replies = [await self._read_reply() for _ in commands]
+            note_reply()
 
             # The server was demoted. Its host name may resolve to the new primary, so force a reconnect.
             if any(map(_contains_replica_error, replies)):
@@ -261,8 +263,9 @@ class ConnectionPool:
 
         raw = self._client.connection_pool.make_connection()
         try:
-            async with asyncio.timeout(self._timeout):
+            async with inactivity_timeout(self._timeout):
                 await raw.connect()
+            note_reply()
         except BaseException:
             await raw.disconnect(nowait=True)
             raise
@@ -290,6 +293,7 @@ class ConnectionPool:
             await connection.close()
             raise
 
+        note_reply()
         await self.release(connection)
         return reply
 

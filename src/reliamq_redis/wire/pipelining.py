@@ -43,6 +43,9 @@ class RequestQueue:
         pool: Provides the connections.
         timeout: How many seconds a connection may go without a reply.
         connections: How many connections may be in use at once.
+
+    Attributes:
+        round_trip_seconds: How long the latest batch took.
     """
 
     def __init__(self, client: Redis, pool: ConnectionPool, timeout: float, *, connections: int) -> None:
@@ -50,6 +53,7 @@ class RequestQueue:
         self._pool = pool
         self._timeout = timeout
         self._max_senders = connections
+        self.round_trip_seconds = 0.0
         self._queued = deque[_Request]()
         self._senders = set[asyncio.Task[None]]()
         self._sender_count = 0  # a task stays in `_senders` for a moment after it has stopped taking requests
@@ -99,19 +103,20 @@ class RequestQueue:
         return batch
 
     async def _send(self, batch: Sequence[_Request]) -> None:
-        async with asyncio.timeout(self._timeout) as timeout:
-            connection = await self._pool.acquire()
-            try:
+        connection = await self._pool.acquire()
+        try:
+            async with asyncio.timeout(self._timeout) as timeout:
                 await self._exchange(connection, batch, timeout)
-            except BaseException:  # the next user would read a late reply as its own
-                await connection.close()
-                raise
-            finally:
-                await self._pool.release(connection)
+        except BaseException:  # the next user would read a late reply as its own
+            await connection.close()
+            raise
+        finally:
+            await self._pool.release(connection)
 
     async def _exchange(self, connection: Connection, batch: Sequence[_Request], timeout: asyncio.Timeout) -> None:
         loop = asyncio.get_running_loop()
-        restarted_at = loop.time()
+        sent_at = loop.time()
+        restarted_at = sent_at
         is_demoted = False
         await connection.raw.send_packed_command(b"".join([request.command for request in batch]), check_health=False)
 
@@ -132,6 +137,7 @@ class RequestQueue:
                 restarted_at = now
                 timeout.reschedule(now + self._timeout)
 
+        self.round_trip_seconds = loop.time() - sent_at
         if is_demoted:  # the server's host name may resolve to the new primary by now
             await connection.close()
 

@@ -18,6 +18,7 @@ from redis.crc import key_slot
 from redis.exceptions import NoScriptError
 
 from reliamq.parts.credentials import CredentialsUnavailable
+from reliamq.runtime.inactivity import inactivity_timeout, note_reply
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_redis.scripts import Script
@@ -80,12 +81,15 @@ class Servers:
         try:
             queue = self._queue(await self.locate(keys[0]), bulk)
             try:
-                return await queue.submit("EVALSHA", script.digest, *parameters)
+                reply = await queue.submit("EVALSHA", script.digest, *parameters)
             except NoScriptError:  # nothing ran; EVAL caches the script until the server restarts
-                return await queue.submit("EVAL", script.text, *parameters)
+                reply = await queue.submit("EVAL", script.text, *parameters)
         except CLIENT_ERRORS as error:
             self._note_error(error)
             raise
+
+        note_reply()
+        return reply
 
     async def call(self, key: str, *command: Any) -> Any:
         """Pipeline a command like `run`, and parse its reply. Raises `BrokerUnavailable` or one of `CLIENT_ERRORS`.
@@ -100,15 +104,22 @@ class Servers:
         """Pipeline a command like `run`, and return the raw reply unless `parse` is set. Raises as `call_blocking`."""
         queue = self._queue(address, bulk=False)
         try:
-            return await queue.submit(*name.split(), *arguments, parse_as=name if parse else None)
+            reply = await queue.submit(*name.split(), *arguments, parse_as=name if parse else None)
         except CLIENT_ERRORS as error:
             self._note_error(error)
             raise
 
+        note_reply()
+        return reply
+
+    def round_trip_seconds(self, address: Address) -> float:
+        """Return how long the latest small requests to a server took."""
+        return self._queue(address, bulk=False).round_trip_seconds
+
     async def call_blocking(self, address: Address, command: tuple[Any, ...], seconds: float) -> Any:
         """Run a command that blocks for up to `seconds`, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
         try:
-            async with asyncio.timeout(self._settings.request_timeout_seconds + seconds):
+            async with inactivity_timeout(self._settings.request_timeout_seconds + seconds):
                 return await self.connections(address).execute(command)
         except CLIENT_ERRORS as error:
             self._note_error(error)
@@ -263,7 +274,7 @@ def translate_error(
 async def _ping(settings: RedisSettings, servers: Servers, address: Address) -> None:
     operation = f"connecting to {address[0]}:{address[1]}"
     try:
-        async with asyncio.timeout(settings.request_timeout_seconds):
+        async with inactivity_timeout(settings.request_timeout_seconds):
             await servers.connections(address).execute(("PING",))
     except CLIENT_ERRORS as error:
         if is_permanent(settings, error):

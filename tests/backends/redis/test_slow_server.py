@@ -1,0 +1,37 @@
+"""Redis answers each request in time, but an operation of several round trips takes longer than a request may."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from reliamq.spi import Ack
+from reliamq_redis.backend import RedisBackend
+from tests.backends.redis.helpers import deadline_in, make_message, receive
+from tests.support.timeouts import TIMEOUT_SECONDS
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("redis"), pytest.mark.full]
+
+
+async def test_a_connection_opens_although_its_handshake_outlasts_the_request_timeout(servers, proxy):
+    backend = RedisBackend(servers.proxied_url, {"request_timeout_seconds": 2})
+    expected = await RedisBackend(servers.url).read_identity()
+    proxy.delay(0.55)
+
+    assert await backend.read_identity() == expected
+
+
+async def test_a_consumer_keeps_its_partition_with_two_seconds_for_each_round_trip(servers, proxy, topic, caplog):
+    async with (
+        RedisBackend(servers.url).publisher() as publisher,
+        RedisBackend(servers.proxied_url).subscription(topic, "g", lease=timedelta(seconds=30)) as consumer,
+    ):
+        for number in range(5):
+            await publisher.send([make_message(topic, str(number))], deadline=deadline_in(TIMEOUT_SECONDS))
+            (delivery,) = await receive(consumer, 1)
+            assert await consumer.settle([Ack(delivery)]) == []
+            proxy.delay(1)
+        proxy.heal()
+
+    assert "acquiring it again" not in caplog.text
