@@ -41,6 +41,7 @@ from reliamq_kafka.catalog.groups import DeletedGroup
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
 from reliamq_kafka.consuming.cooperation import Claim
+from reliamq_kafka.consuming.heartbeats import HeartbeatPacer
 from reliamq_kafka.consuming.listener import Listener
 from reliamq_kafka.consuming.quiet import QuietFetches
 from reliamq_kafka.consuming.read_ahead import ReadAhead
@@ -187,7 +188,7 @@ class Membership(Presence):
             self.commits.attach(consumer)
             self.joined = True
             consumer.screen = self._detector.screen
-            observe_heartbeats(consumer, self._record_heartbeat)
+            observe_heartbeats(consumer, HeartbeatPacer(self._settings, self._record_heartbeat).after_heartbeat)
             fetch_after_polls(consumer)
             await self._fetch_until_idle(consumer, self.read_ahead)
         finally:

@@ -89,7 +89,7 @@ class QuietFetches:
                     [part[0] for part in parts], None if watch.has_gap else watch.responded_at
                 )
                 watch.has_gap = False
-                await self._consumer.screen_response(broker, response)
+                await self._consumer.screen_response(broker, response, time.monotonic())
         finally:
             closing.cancel()
 

@@ -157,10 +157,6 @@ class Admin:
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return self._settings.unavailable(detail)
 
-    async def is_connected(self) -> bool:
-        """Return whether a known broker has just answered, or answers within a short time."""
-        return await self.failover.refresh()
-
     async def _send(self, request: Any, broker: int | None = None) -> Any:
         """Send a request for which aiokafka's admin client has no method, to the given broker or to any."""
         connections = client_of(self._client)

@@ -24,6 +24,7 @@ from aiokafka.errors import KafkaConnectionError, KafkaError
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
+from reliamq.runtime.inactivity import note_reply
 from reliamq_kafka.authentication.login import Login
 from reliamq_kafka.wire.bootstrap import request_brokers
 from reliamq_kafka.wire.client_log import client_logger
@@ -81,6 +82,7 @@ class Failover:
         self._shared = shared
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
+        self._answered_at = -math.inf
         self.last_response: Any = None
         self._connecting: dict[asyncio.Timeout, int] = {}
 
@@ -99,6 +101,10 @@ class Failover:
             self._client.force_metadata_update()
         return self._refreshed_at >= fresh_since
 
+    async def is_connected(self) -> bool:
+        """Return whether a known broker has just answered, or answers within a short time."""
+        return await self.refresh() or time.monotonic() - self._answered_at < 2 * SLOW_SECONDS
+
     def _listed(self) -> set[int]:
         return {broker.nodeId for broker in self._client.cluster.brokers()}
 
@@ -113,12 +119,14 @@ class Failover:
         if self._shared is not None:
             if isinstance(request, MetadataRequest | FindCoordinatorRequest):
                 return await self._shared.send(broker, request)
-            if options.get("group") == ConnectionGroup.COORDINATION:
-                # A rebalance is slow in all groups at once, and one list of brokers serves them all.
-                check = partial(self._shared.call_if_fenced, broker, check)
+            # A broker is slow for all groups at once, and one list of brokers serves them all.
+            check = partial(self._shared.call_if_fenced, broker, check)
 
         with _Repeating(check):
-            return await self._send(broker, request, **options)
+            response = await self._send(broker, request, **options)
+        self._answered_at = time.monotonic()
+        note_reply()
+        return response
 
     def call_if_fenced(self, broker: int, callback: Callable[[], object]) -> None:
         """Update the list of brokers in the background, and call `callback` if this broker is not in it."""

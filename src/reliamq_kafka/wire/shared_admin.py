@@ -20,14 +20,14 @@ async def shared_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     """Provide the admin client for these settings in the running event loop. Raises as `open_admin`."""
     async with AsyncExitStack() as separate:
         async with _admins.use(settings) as admin:
-            if await admin.is_connected():
+            if await admin.failover.is_connected():
                 await keep_during_startup(_admins.instance(settings))
                 yield admin
                 return
 
             # A new client reports why the cluster is unreachable, or finds brokers that have moved to other addresses.
             new_admin = await separate.enter_async_context(open_admin(settings))
-            if await admin.is_connected():  # it was only slow
+            if await admin.failover.is_connected():  # it was only slow
                 await separate.aclose()
                 yield admin
                 return

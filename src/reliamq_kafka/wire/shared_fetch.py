@@ -24,7 +24,7 @@ from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
 from reliamq_kafka.wire.inspection import NO_REPLICA
 from reliamq_kafka.wire.private.client import connections_of
 
-__all__ = ["MAX_GAP_SECONDS", "READ_COMMITTED", "WAIT_SECONDS", "SharedFetch", "Watch"]
+__all__ = ["MAX_RESPONSE_SECONDS", "READ_COMMITTED", "WAIT_SECONDS", "SharedFetch", "Watch"]
 
 logger = logging.getLogger("reliamq.kafka")
 
@@ -32,8 +32,8 @@ Offsets = Mapping[tuple[str, int], int]
 """The next offset to fetch, by topic and partition."""
 WAIT_SECONDS = 0.5
 """How long a broker waits for records before it responds to a fetch."""
-MAX_GAP_SECONDS = 2.0
-"""A longer time between two fetch responses is an interruption: leadership may have moved away and back."""
+MAX_RESPONSE_SECONDS = 6.0
+"""A slower response is an interruption: a broker that is silent for 9 s may lose and regain its partitions."""
 MAX_BYTES = 1024 * 1024
 CONNECTION_GROUP = -1
 READ_COMMITTED = 1
@@ -136,7 +136,7 @@ class SharedFetch:
         news = {(topic, part[0]): part for topic, parts in response.topics for part in parts if part[1] or part[-1]}
         now = time.monotonic()
         for watch in watches:
-            if now - watch.responded_at > MAX_GAP_SECONDS:
+            if now - watch.responded_at > MAX_RESPONSE_SECONDS:
                 watch.has_gap = True
                 watch.changed.set()
             watch.responded_at = now

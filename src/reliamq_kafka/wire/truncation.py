@@ -22,13 +22,15 @@ from reliamq_kafka.wire.anchors import Anchor, last_anchor
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.private.fetching import FetchedPartition
-from reliamq_kafka.wire.shared_fetch import MAX_GAP_SECONDS
+from reliamq_kafka.wire.shared_fetch import MAX_RESPONSE_SECONDS
 
 __all__ = ["Check", "TruncationDetector"]
 
 logger = logging.getLogger("reliamq.kafka")
 
 BACKOFF_SECONDS = 0.1
+MAX_GAP_SECONDS = 2.0
+"""A longer pause between a response and the next fetch is an interruption: leadership may have moved away and back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,18 +92,23 @@ class TruncationDetector:
             else:
                 self._partitions[number].responded_at = until
 
-    async def screen(self, broker: int, connection: object, fetched: Sequence[FetchedPartition]) -> set[int]:
+    async def screen(
+        self, broker: int, connection: object, fetched: Sequence[FetchedPartition], sent_at: float
+    ) -> set[int]:
         """Return the partitions whose part of a fetch response the consumer must not see.
 
         Args:
             broker: The broker that answered.
             connection: The connection on which it answered.
             fetched: The response.
+            sent_at: When the request was sent, on the monotonic clock.
         """
-        now = time.monotonic()
+        is_late = time.monotonic() - sent_at > MAX_RESPONSE_SECONDS
         for reply in fetched:
             partition = self._partitions.get(reply.number)
-            if partition is not None and (reply.error_code or now - partition.responded_at > MAX_GAP_SECONDS):
+            if partition is not None and (
+                reply.error_code or is_late or sent_at - partition.responded_at > MAX_GAP_SECONDS
+            ):
                 partition.verified_connection = None
 
         # An out-of-range error moves the consumer to the start of the log. Other errors do not move it.

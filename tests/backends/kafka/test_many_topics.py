@@ -177,7 +177,7 @@ async def test_quiet_subscriptions_survive_faults_of_the_shared_fetch(backend, d
 
     monkeypatch.setattr(AIOKafkaConnection, "send", change_session)
     if fault == "gaps":
-        monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.MAX_GAP_SECONDS", 0)
+        monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.MAX_RESPONSE_SECONDS", 0)
     specs = await declare(backend, 2)
 
     async with consuming(backend, specs) as handled:
@@ -208,7 +208,7 @@ async def test_a_quiet_log_is_checked_for_truncation_after_a_gap(backend, discon
     async with consuming(backend, specs) as handled:
         await eventually(lambda: handled and disconnected)
         monkeypatch.setattr("reliamq_kafka.wire.truncation.has_lost", record_check)
-        monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.MAX_GAP_SECONDS", 0)
+        monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.MAX_RESPONSE_SECONDS", 0)
 
         await eventually(lambda: 0 in checked)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -30,6 +31,7 @@ OFFSET_RETENTION_MILLISECONDS = 10 * 365 * 86_400_000
 
 The group would then start over, and repeat effects whose inbox rows have been cleaned up by then.
 """
+Screen = Callable[[int, object, Sequence[FetchedPartition], float], Awaitable[Collection[int]]]
 
 
 class CoordinatorReconnected(Exception):
@@ -44,8 +46,8 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
     Attributes:
         commit_connection: If set, a commit raises `CoordinatorReconnected` unless it goes out on the connection that
             this function returns.
-        screen: If set on a consumer of one topic, gets the broker's id, the connection and each fetch response, and
-            returns the partitions to remove from the response. The consumer fetches them again.
+        screen: If set on a consumer of one topic, gets the broker's id, the connection, each fetch response and the
+            time of its request. It returns the partitions to remove from the response, which are fetched again.
         on_fetch: Gets the broker's id and each fetch request, and returns the response. The default is `send_fetch`.
         buffer: The fetched records that have not been polled.
         has_news: Set when a fetch response has records or an error, or a partition was removed from it.
@@ -54,7 +56,7 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
     def __init__(self, **options: object) -> None:
         super().__init__(**options)
         self.commit_connection: Callable[[], object] | None = None
-        self.screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]] | None = None
+        self.screen: Screen | None = None
         self.on_fetch: Callable[[int, FetchRequest], Awaitable[Any]] = self.send_fetch
         self.buffer = FetchBuffer()
         self.has_news = asyncio.Event()
@@ -137,6 +139,7 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
 
     async def send_fetch(self, broker: int, request: FetchRequest) -> Any:
         """Send a fetch request, and return the screened response."""
+        sent_at = time.monotonic()
         response = await self.__send_unchanged(broker, request)
         self.__has_fetched.add(broker)
 
@@ -146,10 +149,10 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
             if any(part[-1] for part in parts):
                 parts[:] = [part for part in parts if part[1] or part[-1] or part[2] <= offsets[topic, part[0]]]
 
-        await self.screen_response(broker, response)
+        await self.screen_response(broker, response, sent_at)
         return response
 
-    async def screen_response(self, broker: int, response: Any) -> None:
+    async def screen_response(self, broker: int, response: Any, sent_at: float) -> None:
         """Remove the partitions that `screen` rejects from a fetch response."""
         if self.screen is None:
             return
@@ -157,7 +160,7 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
         connection = self._client._conns.get((broker, ConnectionGroup.DEFAULT)) or object()
         for _, partitions in response.topics:
             fetched = [FetchedPartition(part[0], part[1], part[-1] or b"") for part in partitions]
-            if withheld := await self.screen(broker, connection, fetched):
+            if withheld := await self.screen(broker, connection, fetched, sent_at):
                 partitions[:] = [part for part in partitions if part[0] not in withheld]
                 self.has_news.set()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.client import ConnectionGroup
@@ -88,8 +88,8 @@ async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
             await asyncio.sleep(RECONNECT_SECONDS)
 
 
-def observe_heartbeats(consumer: AIOKafkaConsumer, on_heartbeat: Callable[[float], None]) -> None:
-    """Call `on_heartbeat` after each successful heartbeat, with the monotonic time at which it was sent."""
+def observe_heartbeats(consumer: AIOKafkaConsumer, on_heartbeat: Callable[[float], Awaitable[None]]) -> None:
+    """Await `on_heartbeat` between each successful heartbeat and the next, with the monotonic time of its sending."""
     # aiokafka does not report unanswered heartbeats.
     coordinator = consumer._coordinator
     send_heartbeat = coordinator._do_heartbeat
@@ -98,7 +98,7 @@ def observe_heartbeats(consumer: AIOKafkaConsumer, on_heartbeat: Callable[[float
         sent_at = time.monotonic()
         succeeded = bool(await send_heartbeat())
         if succeeded:
-            on_heartbeat(sent_at)
+            await on_heartbeat(sent_at)
         return succeeded
 
     coordinator._do_heartbeat = send_and_report
