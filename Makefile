@@ -82,7 +82,7 @@ constraints: $(VENV)/bin/python
 
 # The fault-injection suite, which needs root; see docs/about/fault-injection.md.
 # A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
-# The chain of three services alone: make chaos FAULTS=chain
+# The chain of three services alone: make chaos FAULTS=chain. The slow servers alone: make chaos FAULTS=slow
 # A failover and a restore under load, with default timeouts: make chaos BROKERS=kafka RATE=50
 chaos: install-servers
 	$(BIN)/python -m tests.system.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED) $(if $(RATE),--rate $(RATE))

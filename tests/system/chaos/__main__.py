@@ -11,7 +11,9 @@ from tests.system.chaos.clusters import BROKERS
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.infrastructure import sandbox
 from tests.system.chaos.runner import OUTPUT, run_broker
+from tests.system.chaos.slowness.faults import SLOW_FAULTS
 
+GROUPS = {"chain": CHAIN_FAULTS, "slow": SLOW_FAULTS}
 LOADED_FAULTS = ["broker-failover", "broker-restore"]
 
 say = partial(print, flush=True)
@@ -23,8 +25,8 @@ def parse_arguments():
     parser.add_argument(
         "--faults",
         nargs="*",
-        choices=[*CATALOG, *CHAIN_FAULTS, "chain"],
-        help="default: all; 'chain' selects all of the chain",
+        choices=[*CATALOG, *CHAIN_FAULTS, *SLOW_FAULTS, *GROUPS],
+        help="default: all; 'chain' selects all of the chain, and 'slow' all with a slow server",
     )
     parser.add_argument("--seed", nargs="?", type=int, help="default: a random one")
     parser.add_argument("--rate", type=int, default=0, help="orders per second, with default timeouts")
@@ -38,12 +40,12 @@ def parse_arguments():
         if arguments.rate < 0 or not set(arguments.faults) <= set(LOADED_FAULTS):
             parser.error(f"a rate must be positive, and applies only to {' and '.join(LOADED_FAULTS)}")
 
-    selected = arguments.faults or [*CATALOG, "chain"]
-    arguments.faults = [name for choice in selected for name in (CHAIN_FAULTS if choice == "chain" else [choice])]
+    selected = arguments.faults or [*CATALOG, *GROUPS]
+    arguments.faults = [name for choice in selected for name in GROUPS.get(choice, [choice])]
     if CATALOG.keys().isdisjoint(arguments.faults):
         arguments.brokers = arguments.brokers or CHAIN_BROKERS
         if not set(arguments.brokers) <= set(CHAIN_BROKERS):
-            parser.error(f"the chain runs only on {', '.join(CHAIN_BROKERS)}")
+            parser.error(f"these faults run only on {', '.join(CHAIN_BROKERS)}")
     return arguments
 
 

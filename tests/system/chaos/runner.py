@@ -12,9 +12,12 @@ from tests.support.load import RATE_VARIABLE
 from tests.system.chaos.chain.faults import CHAIN_BROKERS, CHAIN_FAULTS
 from tests.system.chaos.chain.result import ChainResult
 from tests.system.chaos.clusters import broker_class
+from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.infrastructure import sandbox
 from tests.system.chaos.infrastructure.commands import SetupError
 from tests.system.chaos.result import Result
+from tests.system.chaos.slowness.faults import SLOW_BROKERS, SLOW_FAULTS
+from tests.system.chaos.slowness.result import SlownessResult
 
 OUTPUT = ROOT / "build" / "chaos"
 
@@ -27,14 +30,18 @@ def run_broker(broker, names, seed, *, rate=0, folder=None, environment=None, sa
     environment = {**(environment or {}), RATE_VARIABLE: str(rate)}
     run = partial(_run_cells, broker, seed, rate, folder, environment, say)
 
-    single = [name for name in names if name not in CHAIN_FAULTS and name not in cluster.not_applicable]
+    single = [name for name in names if name in CATALOG and name not in cluster.not_applicable]
     yield from run("tests.system.chaos.inside", single)
     if broker in CHAIN_BROKERS:
         yield from run("tests.system.chaos.chain.inside", [name for name in names if name in CHAIN_FAULTS])
+    if broker in SLOW_BROKERS:
+        yield from run("tests.system.chaos.slowness.inside", [name for name in names if name in SLOW_FAULTS])
 
 
 def parse_result(text):
     fields = json.loads(text)
+    if fields["fault"] in SLOW_FAULTS:
+        return SlownessResult(**fields)
     return ChainResult(**fields) if fields["fault"] in CHAIN_FAULTS else Result(**fields)
 
 

@@ -65,6 +65,9 @@ class Database:
         """Return the first value of the first row."""
         return self._connection.execute(statement).fetchone()[0]
 
+    def rows(self, statement: str) -> list[Any]:
+        return self._connection.execute(statement).fetchall()
+
     def effects(self, skip: int = 0) -> list[Effect]:
         """Return the committed effects, in the order in which the handlers ran, without the first `skip`."""
         return [Effect(*row) for row in self._connection.execute(EFFECTS, [skip])]

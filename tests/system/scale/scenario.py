@@ -11,9 +11,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
-from tests.system.migration.brokers import Broker, run_broker
+from tests.system.migration.brokers import run_broker
 from tests.system.scale import checker
 from tests.system.scale.database import database_server
 from tests.system.scale.deployment import Deployment, deployed, format_counts
@@ -29,7 +28,6 @@ RESTARTED = "after the restart"
 BACKLOG_PER_WORKER = 200
 REQUESTS_PER_CLIENT = 9
 SAMPLE_SECONDS = 0.2
-BROKER_NICENESS = -15
 
 
 @dataclass(frozen=True)
@@ -207,18 +205,4 @@ def run_scenario(name: str, size: Size, *, version: str = "today") -> Report:
         database_server() as server,
         deployed(name, server, size.topics[name], broker.url, broker.durability, version=version) as deployment,
     ):
-        if name == "rabbitmq":
-            _prioritize(broker)
         return Scenario(deployment, size).run()
-
-
-def _prioritize(broker: Broker) -> None:
-    """Schedule a broker before its clients, as if it had its own host. This needs root and Linux's autogroups.
-
-    With an equal share of two cores, RabbitMQ waits for the CPU most of the time, and its clients time out.
-    """
-    for server in broker.servers:
-        try:
-            Path(f"/proc/{server.pid}/autogroup").write_text(str(BROKER_NICENESS))
-        except OSError as error:
-            sys.stderr.write(f"  {server.name} keeps its normal priority: {error}\n")

@@ -42,10 +42,13 @@ class Traffic:
 
     Attributes:
         requests: The finished requests.
+        queued_until: When a steady series last began more than a second late because all clients were busy, in Unix
+            time.
     """
 
     def __init__(self, topics: Sequence[int], series: int = SERIES) -> None:
         self.requests: list[Request] = []
+        self.queued_until = 0.0
         self._topics = topics
         self._series_length = series
         self._targets: deque[WebProcess] = deque()
@@ -102,10 +105,16 @@ class Traffic:
         """Start `rate` requests per second during the block, at random times, unless all clients are waiting."""
         generator = random.Random(seed)
         started = []
+
+        def send_series(due: float) -> None:
+            if time.monotonic() > due + 1:
+                self.queued_until = time.time()
+            self.send_series()
+
         with ThreadPoolExecutor(clients) as pool:
 
             def start_series() -> float:
-                started.append(pool.submit(self.send_series))
+                started.append(pool.submit(send_series, time.monotonic()))
                 return generator.expovariate(rate / self._series_length)
 
             try:

@@ -16,6 +16,7 @@ from tests.system.chaos.faults.definition import LONGER_THAN_LEASES
 from tests.system.chaos.judge import RELAY_LINES_PER_MINUTE, WORKER_LINES_PER_MINUTE
 from tests.system.chaos.publishing import records
 from tests.system.chaos.result import TARGET_SECONDS
+from tests.system.chaos.slowness.faults import SLOW_BROKERS, SLOW_FAULTS
 from tests.system.release import results as release
 from tests.system.release.steps import REQUIRED_RATE
 
@@ -28,6 +29,7 @@ TEMPLATES = {
 def render(template):
     results = {broker: records.load(broker, CATALOG) for broker in BROKERS}
     chain = {broker: records.load(broker, CHAIN_FAULTS) for broker in CHAIN_BROKERS}
+    slow = {broker: records.load(broker, SLOW_FAULTS) for broker in SLOW_BROKERS}
     takeovers = [name for name in CATALOG if any(_pause(results[broker].get(name)) for broker in BROKERS)]
     cells = [result for column in results.values() for result in column.values()]
 
@@ -45,6 +47,8 @@ def render(template):
         brokers="\n\n".join(_describe(broker, results[broker]) for broker in BROKERS),
         chain_totals=_chain_totals([result for column in chain.values() for result in column.values()]),
         chain_recovery=_chain_matrix(chain),
+        slow_servers=_slow_table(slow),
+        slow_commits=_commits([result for column in slow.values() for result in column.values()], None),
         target=TARGET_SECONDS,
         lease=LEASE_SECONDS,
         hold=LONGER_THAN_LEASES,
@@ -128,6 +132,22 @@ def _chain_matrix(results):
     rows = [
         [fault.title, f"`{name}`", *(describe(results[broker].get(name)) for broker in CHAIN_BROKERS)]
         for name, fault in CHAIN_FAULTS.items()
+    ]
+    return _table(header, rows)
+
+
+def _slow_table(results):
+    def describe(result):
+        if result is None:
+            return "not run"
+        if result.failures:
+            return "**FAILED**"
+        return f"{result.effects / result.offered:.0%}, {result.resume_seconds:.0f} s, {result.normal_seconds:.0f} s"
+
+    header = ["Fault", *SLOW_BROKERS.values()]
+    rows = [
+        [fault.title, *(describe(results[broker].get(name)) for broker in SLOW_BROKERS)]
+        for name, fault in SLOW_FAULTS.items()
     ]
     return _table(header, rows)
 

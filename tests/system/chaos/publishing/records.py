@@ -7,12 +7,14 @@ from pathlib import Path
 from tests.system.chaos.chain.faults import CHAIN_FAULTS
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.runner import parse_result
+from tests.system.chaos.slowness.faults import SLOW_FAULTS
 
 FOLDER = Path(__file__).with_name("results")
+ALL_FAULTS = (*CATALOG, *CHAIN_FAULTS, *SLOW_FAULTS)
 RELEASE_CHECK = FOLDER / "release-check.jsonl"
 
 
-def load(broker, names=(*CATALOG, *CHAIN_FAULTS)):
+def load(broker, names=ALL_FAULTS):
     """Return a broker's published results for some faults, by fault name."""
     path = FOLDER / f"{broker}.jsonl"
     lines = path.read_text().splitlines() if path.exists() else []
@@ -29,5 +31,5 @@ def update(broker, run_folder):
         results[result.fault] = result
 
     FOLDER.mkdir(exist_ok=True)
-    lines = [json.dumps(asdict(results[name])) + "\n" for name in [*CATALOG, *CHAIN_FAULTS] if name in results]
+    lines = [json.dumps(asdict(results[name])) + "\n" for name in ALL_FAULTS if name in results]
     (FOLDER / f"{broker}.jsonl").write_text("".join(lines))
