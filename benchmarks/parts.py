@@ -58,9 +58,14 @@ _DEPLOY = {
     f"deploy-{broker}": Part("benchmarks.deploy.measurements:measure", 2400, arguments=(broker,))
     for broker in ("redis", "kafka", "rabbitmq")
 }
+_HOT_KEY = {
+    f"hot-key-{broker}": Part("benchmarks.scale.hot_key:measure", 1200, arguments=(broker,))
+    for broker in ("redis", "kafka", "rabbitmq", "nats")
+}
 _SCALE = {
     **_IDLE,
     "fairness": Part("benchmarks.scale.fairness:measure", 600),
+    **_HOT_KEY,
     "neighbors": Part("benchmarks.scale.neighbors:measure", 900),
     **_SYSTEM,
 }
@@ -82,6 +87,7 @@ GROUPS = {
     "deploy": list(_DEPLOY),
     "scale": list(_SCALE),
     "idle": list(_IDLE),
+    "hot-key": list(_HOT_KEY),
     "system": list(_SYSTEM),
     **{name: [name] for name in PARTS},
 }

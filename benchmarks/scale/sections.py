@@ -12,7 +12,7 @@ from benchmarks.job.workload import IDLE_TOPICS, QUIET_SECONDS, THROUGHPUT, TOTA
 from benchmarks.markdown import bullets, count, median, paragraph, percentiles, ratio, table
 from benchmarks.parts import BROKERS
 from benchmarks.results import Results
-from benchmarks.scale import fairness, idle, neighbors, system
+from benchmarks.scale import fairness, hot_key, idle, neighbors, system
 from benchmarks.scale.versions import RELEASED, VERSIONS
 from benchmarks.section import Section
 
@@ -90,6 +90,30 @@ def _fairness(results: Results) -> Iterator[str]:
     yield table(("Version", "p50 without the backlog, ms", "p50, ms", "Maximum, ms", "Slow messages per second"), rows)
 
 
+def _hot_key_cells(figures: Figures, name: str) -> Iterator[str]:
+    yield percentiles(figures, f"{hot_key.ALONE}: {name}")[0]
+    yield " / ".join(percentiles(figures, f"{hot_key.BESIDE}: {name}", (50, 99, 100)))
+    for percent in (50, 99):
+        yield ratio(*(figures.percentile(f"{hot_key.BESIDE}: {each}", percent) for each in (name, RELEASED)))
+    yield spread(figures.get(f"{hot_key.BURST_SECONDS}: {name}", []))
+
+
+def _hot_key(results: Results) -> Iterator[str]:
+    rows = [
+        (TITLES[broker], name, *_hot_key_cells(results[f"hot-key-{broker}"].figures, name))
+        for broker in hot_key.CLUSTERS
+        for name in VERSIONS
+    ]
+    latencies = ("p50 before, ms", "In the burst, p50 / p99 / longest, ms", f"p50 ÷ {RELEASED}", f"p99 ÷ {RELEASED}")
+
+    yield paragraph(f"""
+        One worker with a relay serves {hot_key.TOPICS} topics, with the production profile. A transaction commits
+        {hot_key.BURST} orders with one key to one topic, while the other topics get {hot_key.RATE} orders per second.
+        The table has the latency of those other orders, from commit to commit, until the burst's last effect. It covers
+        {MIN_ROUNDS} bursts after a warm-up. Kafka, RabbitMQ and NATS have three nodes, and Redis has a replica.""")
+    yield table(("Broker", "Version", *latencies, "The burst takes, s"), rows)
+
+
 def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:
     for metric in metrics:
         values = figures.get(f"{metric}: {name}")
@@ -153,6 +177,7 @@ def _neighbors(results: Results) -> Iterator[str]:
 SECTIONS = (
     Section("## Many topics and processes", "system", _system),
     Section("## A fast topic beside slow ones", "fairness", _fairness),
+    Section("## Other topics beside a hot key", "hot-key", _hot_key),
     Section("## An idle service", "idle", _idle),
     Section("## The main job beside idle topics", "neighbors", _neighbors),
 )

@@ -30,6 +30,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.outbox.admission import NotAdmitted
 from reliamq.outbox.batch_size import BatchSize
+from reliamq.outbox.chain_limit import ChainLimit
 from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
@@ -38,6 +39,7 @@ from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.runtime.waits import Reason
+from reliamq.runtime.waves import observing_waves
 from reliamq.settings import TableSettings
 from reliamq.spi import (
     CLAIM_BYTES,
@@ -138,6 +140,7 @@ class Relay:
         self._backlog = asyncio.Event()
         self._backoff = TopicBackoff()
         self._batch_size = BatchSize(batch)
+        self._chain_limit = ChainLimit()
 
     # Created on first use, because a subclass replaces the logger after this class's constructor
     @cached_property
@@ -324,7 +327,9 @@ class Relay:
         unconfirmed: list[Rejection | InDoubt] = []
         held: set[str] = set()
         try:
-            for row, outcome in await self._send(rows, deadline):
+            with observing_waves() as in_waves:
+                outcomes = await self._send(self._chain_limit.select(rows), deadline)
+            for row, outcome in outcomes:
                 if isinstance(outcome, Confirmation):
                     confirmed.append(row)
                 elif isinstance(outcome, HeldBack):
@@ -351,6 +356,7 @@ class Relay:
         # full batch has unroutable messages, their topic backs off, so that they do not slow down all other topics
         is_full = self._is_full(rows)
         available = {row.message.topic for row in confirmed}
+        self._chain_limit.record(confirmed=available, in_waves=in_waves)
         available |= {
             row.message.topic
             for row, rejection in rejected

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 
+from reliamq.runtime.waves import report_waves
 from reliamq.spi.errors import BrokerUnavailable
 from reliamq.spi.messages import Message
 from reliamq.spi.outcomes import NOBODY_RECEIVES, Confirmation, Outcome, Rejection, RejectionReason
@@ -125,6 +126,8 @@ async def send_in_waves(send: Send, batch: Sequence[Message], deadline: float) -
     of the previous one. After an unconfirmed message, no later message with its key is sent. If the call is cancelled,
     every message without an outcome is in doubt.
 
+    A relay notices the call, and limits the messages of each key in its batches for these topics.
+
     Args:
         send: Stores the given messages, and returns their outcomes in order.
         batch: The messages.
@@ -133,6 +136,8 @@ async def send_in_waves(send: Send, batch: Sequence[Message], deadline: float) -
     Raises:
         BrokerUnavailable: Sending could not be attempted for any message.
     """
+    report_waves(batch)
+
     chains = Chains()
     places = [chains.join(message) for message in batch]
     outcomes: dict[int, Outcome] = {}

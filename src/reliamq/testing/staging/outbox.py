@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 from sqlalchemy import Connection, literal, select
@@ -13,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app import Registry
 from reliamq.database import READING, open_sync_engine
 from reliamq.outbox import Relay, SqlOutboxStore
+from reliamq.outbox.chain_limit import ChainLimit
 from reliamq.outbox.claims.rows import outbox_row
 from reliamq.outbox.delayed import MESSAGE, LaterRows
 from reliamq.outbox.table import outbox_tables
@@ -94,6 +96,7 @@ class _ManualRelay(Relay):
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, settings: Settings) -> None:
         super().__init__(store, publisher, name=RELAY_NAME, **(relay_options(settings) | TIMEOUTS))
+        self._chain_limit = ChainLimit(inf)  # a test sees the messages of a batch in the order in which it added them
         self._outcomes: list[tuple[OutboxRow, Outcome]] = []
 
     async def send_batch(self) -> bool:
