@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
 from typing import Any
 
-from sqlalchemy import ARRAY, BigInteger, ColumnElement, Select, String, Update, any_, bindparam, false, select, update
+from sqlalchemy import (
+    ARRAY,
+    BigInteger,
+    ColumnElement,
+    Integer,
+    Select,
+    String,
+    Update,
+    any_,
+    bindparam,
+    false,
+    func,
+    select,
+    update,
+)
 
 from reliamq.database import now_seconds
 from reliamq.outbox.autocommit import AutocommitConnection
+from reliamq.outbox.claims.lease_versions import current_address, is_at
 from reliamq.outbox.sent import move_on_postgresql
 from reliamq.outbox.table import OutboxTables
 from reliamq.spi import OutboxRow
@@ -24,8 +39,22 @@ def release_leases(tables: OutboxTables) -> Update:
     return update(lease).where(lease.c.owner == bindparam("relay")).values(owner=None, until=now_seconds())
 
 
+@cache
+def _release_buckets(tables: OutboxTables) -> Update:
+    """Like `release_leases`, but read only the leases in the bind parameter `buckets`."""
+    buckets = func.unnest(bindparam("buckets", type_=ARRAY(Integer)))
+    bucket = buckets.table_valued("number", name="bucket").render_derived()
+    return release_leases(tables).where(is_at(select(current_address(tables, bucket.c.number)).select_from(bucket)))
+
+
 async def settle_unchanged(
-    connection: AutocommitConnection, tables: OutboxTables, relay: str, confirmed: Sequence[OutboxRow], *, keeps: bool
+    connection: AutocommitConnection,
+    tables: OutboxTables,
+    relay: str,
+    buckets: Collection[int],
+    confirmed: Sequence[OutboxRow],
+    *,
+    keeps: bool,
 ) -> bool:
     """Settle a batch without rejections, unless its rows have changed since the claim.
 
@@ -33,14 +62,16 @@ async def settle_unchanged(
         connection: The connection.
         tables: The outbox.
         relay: The name of the lease owner.
+        buckets: The buckets that it has leased.
         confirmed: The rows that the broker has confirmed.
         keeps: Whether to move the rows to the table of sent rows, instead of deleting them.
 
     Returns:
         False if nothing was done, because a takeover, a failover or a replay requires checking each row.
     """
+    leases = {"relay": relay, "buckets": list(buckets)}
     if not confirmed:
-        await connection.execute(release_leases(tables), {"relay": relay})
+        await connection.execute(_release_buckets(tables), leases)
         return True
 
     in_order = sorted(confirmed, key=lambda row: row.position)
@@ -50,7 +81,7 @@ async def settle_unchanged(
         return False
 
     parameters = {
-        "relay": relay,
+        **leases,
         "positions": [row.position for row in in_order],
         "first_position": first.position,
         "first_id": first.message.id,
@@ -74,7 +105,7 @@ def _settlement(tables: OutboxTables, keeps: bool) -> Select[Any]:
 
     chosen = unchanged & (outbox.c.position == any_(bindparam("positions", type_=ARRAY(BigInteger))))
     removal = move_on_postgresql(tables, chosen) if keeps else outbox.delete().where(chosen)
-    release = release_leases(tables).where(unchanged)
+    release = _release_buckets(tables).where(unchanged)
 
     # PostgreSQL runs CTEs that nothing reads in reverse order. The rows come first, as in a settlement transaction,
     # because the opposite lock order could deadlock with one

@@ -96,6 +96,7 @@ class SqlOutboxStore:
         self._clock_steps = ClockSteps(engine, self._tables)
         self._sequence = SequenceCheck(engine, self._tables)
 
+        self._leased: dict[str, set[int]] = {}  # on PostgreSQL, the buckets that each relay has yet to release
         self._idle = True
         self._has_peeked = False
         self._replays = 0
@@ -207,6 +208,7 @@ class SqlOutboxStore:
             lease = await claims.lease(connection, relay, seconds, excluded, take_half=not self._linger.is_active)
             self._sequence.record_server(lease.server_started_at)
             if lease.buckets:
+                self._leased.setdefault(relay, set()).update(lease.buckets)
                 # A separate statement, whose snapshot lacks the rows that the previous owner of a bucket has settled
                 rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded)
                 if rows and lease.has_standby:  # a failover must not roll back a message that was published
@@ -307,6 +309,7 @@ class SqlOutboxStore:
             if error.connection_invalidated or not await self._resolve_collisions(confirmed):
                 raise
             await self._settle(relay, confirmed, rejected)
+        self._leased.pop(relay, None)
 
     async def _resolve_collisions(self, confirmed: Sequence[OutboxRow]) -> bool:
         """Return whether a kept row has the position of a confirmed one, which is then renumbered and sent again."""
@@ -320,8 +323,11 @@ class SqlOutboxStore:
         self, relay: str, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         if isinstance(self._claims, PostgresqlClaims) and not rejected:
+            buckets = self._leased.get(relay, range(BUCKETS))
             async with self._claims.autocommit.connect() as single:
-                if await settle_unchanged(single, self._tables, relay, confirmed, keeps=self._sent is not None):
+                if await settle_unchanged(
+                    single, self._tables, relay, buckets, confirmed, keeps=self._sent is not None
+                ):
                     return
 
         table = self._tables.message

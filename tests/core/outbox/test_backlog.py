@@ -121,14 +121,14 @@ async def rows_read_by_a_claim(engine: AsyncEngine) -> int:
 
 async def rows_read(engine: AsyncEngine) -> int:
     if _is_postgresql(engine):
-        await _flush_statistics(engine)
+        await flush_statistics(engine)
     async with engine.connect() as connection:
         if _is_postgresql(engine):
             return int(await connection.scalar(POSTGRESQL_READS) or 0)
         return sum(int(value) for name, value in await connection.execute(MYSQL_READS) if "_rnd" not in name)
 
 
-async def _flush_statistics(engine: AsyncEngine) -> None:
+async def flush_statistics(engine: AsyncEngine) -> None:
     """Make each pooled connection report its statistics, which it may otherwise delay by ten seconds."""
     async with AsyncExitStack() as stack:
         for _ in range(engine.pool.checkedin()):  # type: ignore[attr-defined]

@@ -16,7 +16,6 @@ from sqlalchemy import (
     String,
     all_,
     bindparam,
-    case,
     func,
     literal_column,
     select,
@@ -28,6 +27,7 @@ from sqlalchemy.sql.dml import ReturningUpdate
 
 from reliamq.database.safeguards.replication import SHOW_WARNINGS, touched
 from reliamq.outbox.autocommit import Autocommit, AutocommitConnection, Executor
+from reliamq.outbox.claims.lease_versions import ADDRESS, current_address, is_at
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,
     COLUMNS,
@@ -51,7 +51,7 @@ class Lease:
 
     Attributes:
         buckets: The numbers of the leased buckets.
-        lacks_rows: Whether no bucket was leased, and rows are missing from the lease table.
+        lacks_rows: Whether the lease table lacks the row of a bucket that has sendable rows.
         has_standby: Whether commits wait for a standby.
         server_started_at: Identifies the server.
     """
@@ -90,7 +90,10 @@ class PostgresqlClaims:
     async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
         """Return whether any row can be sent now."""
         parameters = {"watermarks": self._watermarks.positions, **exclusion_parameters(excluded)}
-        return await connection.scalar(_any_sendable_row(self._rows, bool(excluded)), parameters) is not None
+        position = await connection.scalar(_any_sendable_row(self._rows, bool(excluded)), parameters)
+        if position is not None:  # the watermarks must also advance if other relays get all rows
+            self._watermarks.record_claim(position, 0)
+        return position is not None
 
     async def peek(self, other: Select[Any]) -> tuple[bool, Any]:
         """Return whether any row is pending, and the value of another query, from one statement."""
@@ -194,16 +197,20 @@ def _first_rows(rows: Rows, has_excluded: bool, extra: Select[Any] | None) -> Se
 @cache
 def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
     """Return the statement that leases the free buckets with sendable rows, and returns the values of a `Lease`."""
-    has_rows = _first(rows, rows.lease_row.bucket, has_excluded).limit(1).scalar_subquery().is_not(None)
-    free = rows.free_buckets(has_rows).add_columns(rows.idle_since.label("since")).cte("free")
-    half = select((func.count() + 1) // 2).select_from(free).scalar_subquery()
-    chosen = select(free.c.bucket).order_by(free.c.since).limit(half if take_half else BUCKETS)
-    leased = rows.lease(rows.lease_row.bucket.in_(chosen)).returning(rows.lease_row.bucket).cte("leased")
+    bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
+    has_rows = _first(rows, bucket.c.number, has_excluded).limit(1).scalar_subquery().is_not(None)
+    address = current_address(rows.tables, bucket.c.number).label("address")
+    wanted = select(address).select_from(bucket).where(has_rows).cte("wanted")
 
-    lease_rows = select(func.count()).select_from(rows.tables.lease).scalar_subquery()
+    free_buckets = rows.free_buckets(is_at(select(wanted.c.address)))
+    free = free_buckets.add_columns(ADDRESS.label("address"), rows.idle_since.label("since")).cte("free")
+    half = select((func.count() + 1) // 2).select_from(free).scalar_subquery()
+    chosen = select(free.c.address).order_by(free.c.since).limit(half if take_half else BUCKETS)
+    leased = rows.lease(is_at(chosen)).returning(rows.lease_row.bucket).cte("leased")
+
     return select(
         func.array_agg(leased.c.bucket).label("buckets"),
-        case((func.count() == 0, lease_rows < BUCKETS), else_=False).label("lacks_rows"),
+        select(wanted).where(wanted.c.address.is_(None)).exists().label("lacks_rows"),
         literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby"),
         func.pg_postmaster_start_time().label("server_started_at"),
         # A lease need not survive a database crash, because losing it only ends it early
@@ -215,7 +222,8 @@ def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
 def _touch(rows: Rows) -> ReturningUpdate[Any]:
     """Return a statement that writes to the lease of the bucket `touched`, and returns the server's start time."""
     lease_row = rows.lease_row
-    change = update(rows.tables.lease).where(lease_row.bucket == bindparam("touched"))
+    address = current_address(rows.tables, bindparam("touched", type_=Integer))
+    change = update(rows.tables.lease).where(is_at(select(address)))
     return change.values(until=touched(lease_row.until) + SHOW_WARNINGS).returning(func.pg_postmaster_start_time())
 
 

@@ -10,7 +10,7 @@ EXCLUSIVE lock on the table, which it holds from before it gets a position until
 "Table-Level Locks").
 
 The exception is a requeue or a replay in another process, which can put rows back below a watermark. To find them, a
-relay scans from the start every few seconds.
+relay scans from the start every few seconds, or less often if dead rows make that slow.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ FEW_ROWS_FACTOR = 25
 """The interval is this much longer until `FEW_ROWS` were claimed. A refresh costs more than so few dead rows."""
 FULL_SCAN_SECONDS = 5.0
 """How often a relay checks for rows below its watermarks."""
+SLOW_SCAN_SECONDS = 0.25
+"""If that check takes longer than this, its interval grows in proportion."""
 _SERVER_START = select(func.pg_postmaster_start_time())
 
 
@@ -73,6 +75,7 @@ class LowWatermarks:
         self._rows = rows
         self._refreshed_at = float("-inf")
         self._full_scan_at = time.monotonic()
+        self._full_scan_factor = 1.0
         self._server_started_at: datetime | None = None
         self._is_refreshing = False
         self._claimed_rows = 0  # since the last refresh
@@ -81,7 +84,7 @@ class LowWatermarks:
         self.positions = [0] * BUCKETS
 
     def record_claim(self, last: int, count: int) -> None:
-        """Record that a claim returned `count` rows, up to the position `last`."""
+        """Record that a claim has seen a row at the position `last`, and returned `count` rows."""
         self._claimed_rows += count
         self._last = max(self._last, last)
 
@@ -125,11 +128,12 @@ class LowWatermarks:
             self._server_started_at = started_at
             self.reset()
 
-        if now >= self._full_scan_at + FULL_SCAN_SECONDS:
+        if now >= self._full_scan_at + FULL_SCAN_SECONDS * self._full_scan_factor:
             self._full_scan_at = now
             await self._scan_below(connection)
+            self._full_scan_factor = max(1.0, (time.monotonic() - now) / SLOW_SCAN_SECONDS)
 
-        if min(self.positions) > self._last:  # they cannot advance before another row is claimed
+        if min(self.positions) > self._last:  # they cannot advance before another row is seen
             return
 
         if (horizon := self._horizon) is not None:
