@@ -31,6 +31,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from reliamq.outbox.admission import NotAdmitted
 from reliamq.outbox.batch_size import BatchSize
 from reliamq.outbox.chain_limit import ChainLimit
+from reliamq.outbox.claimed import ClaimedRows
 from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
@@ -231,11 +232,13 @@ class Relay:
 
     async def _claim_and_send(self, owner: str) -> int | None:
         """Claim and send one batch. Return its size, or None if the database or the broker was unavailable."""
-        # The timeout starts before the claim, so that a relay that is suspended after claiming does not send rows that
+        # The timeout starts before the lease, so that a relay that is suspended after claiming does not send rows that
         # another relay has claimed since
         started = time.monotonic()
         try:
             rows = await self._claim(owner)
+            if isinstance(rows, ClaimedRows):
+                started = rows.claimed_at
             if rows:
                 await self._relay_with_deadline(owner, rows, started)
         except NotAdmitted as error:

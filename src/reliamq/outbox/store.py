@@ -24,6 +24,7 @@ from reliamq.database.access import read_committed
 from reliamq.database.safeguards.replication import touched
 from reliamq.outbox.admission import may_expire_rows, require_admission
 from reliamq.outbox.autocommit import Executor, reader_of
+from reliamq.outbox.claimed import ClaimedRows
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
 from reliamq.outbox.claims.plain import PlainClaims
@@ -124,6 +125,10 @@ class SqlOutboxStore:
             await self._claims.prepare(idle=self._idle)
         self._has_peeked = False
 
+        # The batch's deadline starts here, because on a slow database the checks above could use it up
+        claimed_at = time.monotonic()
+        await require_admission()  # it may have ended meanwhile
+
         rows: Sequence[OutboxRow] = []
         seconds = 0.0
         # Right after a commit, checking for rows before claiming would only add latency
@@ -136,7 +141,7 @@ class SqlOutboxStore:
 
         self._idle = not rows
         self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes, seconds=seconds)
-        return rows
+        return ClaimedRows(rows, claimed_at)
 
     async def _adopt_retention(self, keep: timedelta) -> None:
         """Keep sent rows for as long as other relays do, even if this store's own `keep` is 0."""
