@@ -15,11 +15,13 @@ from sqlalchemy import (
     Select,
     String,
     all_,
+    any_,
     bindparam,
     func,
     literal_column,
     select,
     true,
+    union_all,
     update,
 )
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -28,6 +30,7 @@ from sqlalchemy.sql.dml import ReturningUpdate
 from reliamq.database.safeguards.replication import SHOW_WARNINGS, touched
 from reliamq.outbox.autocommit import Autocommit, AutocommitConnection, Executor
 from reliamq.outbox.claims.lease_versions import ADDRESS, current_address, is_at
+from reliamq.outbox.claims.other_topics import KNOWN_POSITIONS
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,
     COLUMNS,
@@ -43,6 +46,9 @@ from reliamq.outbox.table import BUCKETS
 from reliamq.outbox.transaction_settings import set_local
 
 __all__ = ["Lease", "PostgresqlClaims"]
+
+TOPIC_COLUMN = COLUMNS.index("topic")
+LEASED_BUCKETS = bindparam("buckets", type_=ARRAY(Integer))
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +129,7 @@ class PostgresqlClaims:
         extra: Select[Any] | None = None,
     ) -> Sequence[Sequence[Any]]:
         """Like `PlainClaims.first_rows`. The columns of `extra`, a cached query, follow in each row."""
+        other_topics = self._watermarks.other_topics
         parameters = {
             "buckets": buckets,
             "watermarks": self._watermarks.positions,
@@ -132,10 +139,15 @@ class PostgresqlClaims:
             **exclusion_parameters(excluded),
         }
 
-        query = _first_rows(self._rows, bool(excluded), extra)
+        if other_topics.positions:
+            parameters |= {"known_positions": other_topics.positions, "early_limit": limit // 2}
+
+        query = _first_rows(self._rows, bool(excluded), bool(other_topics.positions), extra)
         found: Sequence[Any] = (await connection.execute(query, parameters)).all()
         if found:
             self._watermarks.record_claim(found[-1][0], len(found))
+        if len(found) == limit:
+            other_topics.record_full_claim([values[TOPIC_COLUMN] for values in found])
         return found
 
     async def confirm_replication(self, connection: AutocommitConnection, lease: Lease) -> None:
@@ -149,17 +161,21 @@ class PostgresqlClaims:
             raise ConnectionError("the server or its lease table changed during a claim; the rows are claimed again")
 
 
-def _first(rows: Rows, bucket: Any, has_excluded: bool) -> Select[Any]:
-    """Return a query for the positions of a bucket's sendable rows."""
+def _sendable(rows: Rows, has_excluded: bool) -> Sequence[Any]:
+    """Return the conditions for rows that may be sent now."""
     # These forms of the conditions match only the index of rows in retry, and OFFSET stops PostgreSQL from turning the
     # subquery into a join
     not_parked = func.coalesce(rows.earlier.parked_at, 0) == 0
     same_topic = rows.earlier.topic.concat("") == rows.row.topic
     blocked = rows.waiting_for_retry(rows.row.bucket, not_parked, same_topic).offset(0).exists()
-    from_watermark = rows.row.position >= watermark_of(bucket)
     # The condition is expensive, because the database reads every row of these topics
     not_excluded = [rows.row.topic != all_(bindparam("excluded_topics", type_=ARRAY(String)))] if has_excluded else []
-    return rows.first_positions(bucket, from_watermark, *rows.due, *not_excluded, ~blocked)
+    return (*rows.due, *not_excluded, ~blocked)
+
+
+def _first(rows: Rows, bucket: Any, has_excluded: bool) -> Select[Any]:
+    """Return a query for the positions of a bucket's sendable rows."""
+    return rows.first_positions(bucket, rows.row.position >= watermark_of(bucket), *_sendable(rows, has_excluded))
 
 
 @cache
@@ -175,13 +191,13 @@ def _peek(rows: Rows, other: Select[Any]) -> Executable:
 
 
 @cache
-def _first_rows(rows: Rows, has_excluded: bool, extra: Select[Any] | None) -> Select[Any]:
-    """Return the query for the first sendable rows of several buckets."""
-    buckets = func.unnest(bindparam("buckets", type_=ARRAY(Integer)))
-    bucket = buckets.table_valued("number", name="bucket").render_derived()
+def _first_rows(rows: Rows, has_excluded: bool, has_early: bool, extra: Select[Any] | None) -> Select[Any]:
+    """Return the query for the first sendable rows of several buckets. With `has_early`, other topics go first."""
+    bucket = func.unnest(LEASED_BUCKETS).table_valued("number", name="bucket").render_derived()
     first = _first(rows, bucket.c.number, has_excluded).limit(BUCKET_LIMIT).lateral("first")
     positions = select(first.c.position).select_from(bucket.join(first, true()))
-    chosen = positions.order_by(first.c.position).limit(LIMIT).subquery("chosen")
+    oldest = positions.order_by(first.c.position).limit(LIMIT)
+    chosen = (_with_early_rows(rows, has_excluded, oldest) if has_early else oldest).subquery("chosen")
 
     # OFFSET makes PostgreSQL fetch the rows individually. With the statistics of an empty table, it would otherwise
     # scan dead rows too
@@ -192,6 +208,19 @@ def _first_rows(rows: Rows, has_excluded: bool, extra: Select[Any] | None) -> Se
     found = select(row, before.label("before")).select_from(chosen.join(row, true())).subquery()
     wanted = [*(found.c[name] for name in COLUMNS), *(() if extra is None else extra.selected_columns)]
     return select(*wanted).where(found.c.before < MAX_BYTES).order_by(found.c.position)
+
+
+def _with_early_rows(rows: Rows, has_excluded: bool, oldest: Select[Any]) -> Select[Any]:
+    """Return a query for the positions of a claim, in which known rows of other topics replace the last of `oldest`."""
+    row = rows.row
+    is_known = row.position == any_(KNOWN_POSITIONS), row.bucket == any_(LEASED_BUCKETS)
+    known = select(row.position).where(*is_known, *_sendable(rows, has_excluded)).order_by(row.position)
+    early = known.limit(bindparam("early_limit", type_=Integer)).add_columns(literal_column("0", Integer).label("rank"))
+
+    # Each part has the first rows of its keys, and so has any start of their union in this order
+    both = union_all(early, oldest.add_columns(literal_column("1", Integer))).subquery("ranked")
+    positions = select(both.c.position).group_by(both.c.position)
+    return positions.order_by(func.min(both.c.rank), both.c.position).limit(LIMIT)
 
 
 @cache

@@ -38,6 +38,7 @@ from sqlalchemy.sql.elements import Grouping
 
 from reliamq.database import name_of
 from reliamq.outbox.autocommit import Autocommit, AutocommitConnection
+from reliamq.outbox.claims.other_topics import OtherTopics
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.table import BUCKETS
 
@@ -68,6 +69,7 @@ class LowWatermarks:
 
     Attributes:
         positions: The first position to read, indexed by bucket number.
+        other_topics: The search behind a backlog, which advances and starts over with the watermarks.
     """
 
     def __init__(self, autocommit: Autocommit, rows: Rows) -> None:
@@ -82,6 +84,7 @@ class LowWatermarks:
         self._last = 0
         self._horizon: Horizon | None = None
         self.positions = [0] * BUCKETS
+        self.other_topics = OtherTopics(rows)
 
     def record_claim(self, last: int, count: int) -> None:
         """Record that a claim has seen a row at the position `last`, and returned `count` rows."""
@@ -99,6 +102,7 @@ class LowWatermarks:
         self._last = 0
         self._horizon = None
         self.positions = [0] * BUCKETS
+        self.other_topics = OtherTopics(self._rows)
 
     async def refresh(self, *, idle: bool) -> None:
         """Advance the watermarks to each bucket's first pending row, if the refresh interval has passed.
@@ -136,12 +140,15 @@ class LowWatermarks:
         if min(self.positions) > self._last:  # they cannot advance before another row is seen
             return
 
+        highest = await self.other_topics.highest_position(connection)
         if (horizon := self._horizon) is not None:
             if horizon.writers & await _writers(connection, self._rows):
                 return
             await self._advance(connection, horizon.last + 1)
+            await self.other_topics.search(connection, min(self.positions), horizon.last + 1)
 
-        last = self._last  # read before the writers, so that any transaction not among them gets a later position
+        # Read before the writers, so that any transaction not among them gets a later position
+        last = max(self._last, highest)
         self._horizon = Horizon(last, await _writers(connection, self._rows))
 
     async def _scan_below(self, connection: AutocommitConnection) -> None:
