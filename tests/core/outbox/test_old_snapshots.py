@@ -126,23 +126,24 @@ async def test_a_claim_skips_the_dead_rows_of_the_outbox(
     assert await blocks_read(engine, "reliamq_outbox") - before < 10 * BUCKETS
 
 
-async def test_slow_scans_of_the_dead_rows_take_a_twentieth_of_the_time(
-    engine: AsyncEngine, store: SqlOutboxStore, clock: Clock
+@pytest.mark.parametrize(("seconds", "expected"), [(2, 5), (30, 4)], ids=["every-40-s", "at-least-every-minute"])
+async def test_slow_scans_of_the_dead_rows_are_repeated_less_often(
+    engine: AsyncEngine, store: SqlOutboxStore, clock: Clock, seconds: int, expected: int
 ) -> None:
     scans = []
 
-    def take_two_seconds(statement: str, _parameters: object) -> None:
+    def take_long(statement: str, _parameters: object) -> None:
         if statement.startswith("SELECT anon_1.number, anon_1.position"):
             scans.append(clock.now)
-            clock.now += 2
+            clock.now += seconds
 
     end = clock.now + 200
-    with observing(engine.sync_engine, take_two_seconds):
+    with observing(engine.sync_engine, take_long):
         while clock.now < end:
             clock.now += 1
             await store.claim("relay", limit=100, lease=LEASE)
 
-    assert 4 <= len(scans) <= 6  # one of them advances the watermarks
+    assert expected <= len(scans) <= expected + 1  # the same statement advances the watermarks
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -52,7 +52,8 @@ FEW_ROWS_FACTOR = 25
 FULL_SCAN_SECONDS = 5.0
 """How often a relay checks for rows below its watermarks."""
 SLOW_SCAN_SECONDS = 0.25
-"""If that check takes longer than this, its interval grows in proportion."""
+MAX_SCAN_FACTOR = 12
+"""If that check takes longer than `SLOW_SCAN_SECONDS`, its interval grows in proportion, by at most this factor."""
 _SERVER_START = select(func.pg_postmaster_start_time())
 
 
@@ -135,7 +136,7 @@ class LowWatermarks:
         if now >= self._full_scan_at + FULL_SCAN_SECONDS * self._full_scan_factor:
             self._full_scan_at = now
             await self._scan_below(connection)
-            self._full_scan_factor = max(1.0, (time.monotonic() - now) / SLOW_SCAN_SECONDS)
+            self._full_scan_factor = min(max(1.0, (time.monotonic() - now) / SLOW_SCAN_SECONDS), MAX_SCAN_FACTOR)
 
         if min(self.positions) > self._last:  # they cannot advance before another row is seen
             return
