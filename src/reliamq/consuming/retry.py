@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from reliamq.handlers import Backoff, DeadLetter, RetryAfter
+from reliamq.handlers.backoff import average_delay
 from reliamq.parts.tracebacks import shortened
 from reliamq.spi import Ack, DeadLetterRecord, Delivery, EffectBusy, Release, Retry, Undecodable
 from reliamq.telemetry.errors import describe, format_user_traceback
@@ -63,7 +64,10 @@ def after_failure(
         return Retry(delivery, error.delay, keep_order=keep_order, reason=reason)
 
     delay = error_policy.delay(delivery.attempt)
-    return Retry(delivery, delay, keep_order=policy.keeps_order(delay), reason=reason)
+    keep_order = policy.keeps_order(average_delay(error_policy, delivery.attempt))
+    if keep_order and not policy.keeps_order(delay):
+        delay = policy.keep_order_up_to
+    return Retry(delivery, delay, keep_order=keep_order, reason=reason)
 
 
 def after_crashes(delivery: Delivery, policy: Backoff, *, handler: str) -> DeadLettered | None:

@@ -11,7 +11,7 @@ from reliamq.runtime.backoff import exponential_delay, with_jitter
 from reliamq.runtime.text import describe_duration
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
-__all__ = ["Backoff"]
+__all__ = ["Backoff", "average_delay"]
 
 MAX_SUMMED_ATTEMPTS = 1000
 
@@ -29,7 +29,8 @@ class Backoff:
         jitter: From 0 to 1. Each delay is shortened by a random fraction of up to this size, so that messages that
             failed together are not retried together.
         keep_order_up_to: Retries with a delay up to this long are blocking: later messages with the same key wait.
-            Longer ones are non-blocking (C6). `timedelta.max` always keeps the order, and `timedelta(0)` never does.
+            Longer ones are non-blocking (C6). A delay with jitter is judged by its average, so chance never decides.
+            `timedelta.max` always keeps the order, and `timedelta(0)` never does.
         never: Exceptions that are not retried. The message is dead-lettered immediately.
         on: Policies for specific exception classes. The most specific match sets the delays and `attempts`.
 
@@ -104,6 +105,13 @@ class Backoff:
     def _seconds(self, failures: int) -> float:
         ceiling = self.ceiling.total_seconds()
         return exponential_delay(self.first.total_seconds(), steps=failures - 1, ceiling=ceiling, factor=self.factor)
+
+
+def average_delay(policy: Backoff, failures: int) -> timedelta:
+    """Return the middle of the range from which jitter draws the delay after this number of failed attempts."""
+    if type(policy).delay is not Backoff.delay:  # a subclass has its own formula
+        return policy.delay(failures)
+    return timedelta(seconds=policy._seconds(failures) * (1 - policy.jitter / 2))
 
 
 def _is_number(value: object) -> bool:
