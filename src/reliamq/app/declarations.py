@@ -18,6 +18,7 @@ from reliamq.consuming import Middleware
 from reliamq.consuming.callbacks import check_redactor
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
+from reliamq.handlers.backoff import DEFAULT_RETRY
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
 from reliamq.schedules import Missed, Schedule, Times
@@ -187,7 +188,8 @@ class Declarations(ABC):
                 together. Fewer run while all 15 database connections (SQLite: 1) or all 64 threads are in use.
             timeout: How long the function may take (C7). A plain `def` runs in a thread, which cannot be stopped: it
                 may overlap with the next message of its key, and with `"repeatable"` also with the next attempt.
-            retry: When a failed message is retried, and when it is dead-lettered (C6). The default is `Backoff()`.
+            retry: When a failed message is retried, and when it is dead-lettered (C6). The default is `Backoff()`,
+                and with the production profile it also waits out a dependency's outage of up to an hour.
             batch: How many messages a function receives that takes a list of models; the default is `Batch()`. A
                 function that takes one model, with `"transaction"`, is called for this many messages per commit.
             outage: A circuit breaker, which pauses the handler on errors that mean another system is down.
@@ -212,7 +214,7 @@ class Declarations(ABC):
                 effects=effects,
                 concurrency=concurrency,
                 timeout=timeout,
-                retry=Backoff() if retry is None else retry,
+                retry=DEFAULT_RETRY if retry is None else retry,
                 provided=list(self._registry.providers),
                 batch=batch,
                 outage=outage,

@@ -291,6 +291,7 @@ class Worker(EntryPoint):
             clock=self._infrastructure.clock,
             redact=Redactor(self._registry.redactors),
             peers=self.context.peers.get(key),
+            waits_out_outages=self._settings.profile == "production",
         )
 
         return Consumer(

@@ -21,6 +21,7 @@ from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.inputs import Decoded
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
 from reliamq.consuming.key_check import KeyCheck
+from reliamq.consuming.outage_retries import OutageRetries
 from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
@@ -33,6 +34,7 @@ from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import NON_BLOCKING_SECONDS, UnknownTypes
 from reliamq.consuming.unwrapping import Unwrapper
 from reliamq.handlers import Backoff, Batch, DeadLetter, Handler, RetryAfter
+from reliamq.handlers.backoff import DEFAULT_RETRY
 from reliamq.handlers.handler import CALL_GUARD, call_of, guard_name, models_of
 from reliamq.handlers.options import effective_batch
 from reliamq.parts.replays import is_dead_letter_replay, without_replay_header
@@ -54,8 +56,6 @@ Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]
 """`async def middleware(delivery, call_next)`, which must await `call_next()` once."""
 
 logger = logging.getLogger("reliamq.consuming")
-DEFAULT_RETRY = Backoff()
-"""The retry policy of a message that failed before a handler was chosen."""
 OUTAGE_PAUSE = timedelta(seconds=2)
 PEER_WAIT_SECONDS = 2.0
 NOT_DUE = "it was published with a delay"
@@ -83,6 +83,7 @@ class Pipeline:
         clock: The application's clock.
         redact: Applied to error text before it goes to the broker.
         peers: The other workers of the group.
+        waits_out_outages: Whether handlers without `retry=` wait out the outage of a dependency.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class Pipeline:
         clock: Clock | None = None,
         redact: Redact = str,
         peers: Peers | None = None,
+        waits_out_outages: bool = False,
     ) -> None:
         self.peers = peers or Peers()
         self._topic = topic
@@ -123,6 +125,7 @@ class Pipeline:
 
         self._log = FailureLog()
         self._overflow = Overflow(self._clock)
+        self._outage_retries = OutageRetries(self._clock, redact) if waits_out_outages else None
         self._unknown = UnknownTypes(unknown_timeout, self._clock, keep_order=topic.unknown == "wait")
         self._unknown_formats = UnknownTypes(unknown_timeout, self._clock, keep_order=True)
         self._unwrapper = Unwrapper(topic, group) if topic.codec.needs_unwrap else None
@@ -339,7 +342,8 @@ class Pipeline:
         policy, name = self._policy_of(seen, limit.upcast_type)
 
         try:
-            disposition = after_failure(seen, error, policy, handler=name, redact=self._redact)
+            outage_retry = self._wait_out_outage(seen, error, limit)
+            disposition = outage_retry or after_failure(seen, error, policy, handler=name, redact=self._redact)
         except Exception as secondary:  # for example, a subclass of RetryAfter without a delay
             secondary.__cause__ = error
             disposition = after_failure(seen, secondary, policy, handler=name, redact=self._redact)
@@ -352,6 +356,15 @@ class Pipeline:
         if not isinstance(error, DeadLetter | RetryAfter | EffectBusy | Undecodable):
             self._record_failure(disposition.delay.total_seconds() if isinstance(disposition, Retry) else 0.0)
         return replace(disposition, delivery=delivery)  # the backend must get its own delivery back
+
+    def _wait_out_outage(self, seen: Delivery, error: Exception, limit: TimeLimit) -> Retry | None:
+        """Return a retry that uses no attempt if a dependency is down. The handler's own timeout is no sign of that."""
+        handler = self._handler_of(seen, limit.upcast_type)
+        if self._outage_retries is None or handler is None or limit.expired:
+            return None
+
+        retry = self._outage_retries.retry(seen, error, handler)
+        return None if retry is None else self._overflow.place(retry)
 
     def _on_postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:
         """Send a message back to the broker to wait for a circuit breaker, a rate limit or the end of an outage."""
@@ -392,16 +405,16 @@ class Pipeline:
 
     def _policy_of(self, seen: Delivery, upcast_type: str = "") -> tuple[Backoff, str]:
         """Return the retry policy and the handler name for an identified message."""
-        invoker = self._invokers.get(upcast_type)
-        handler = self._handler_of(seen) if invoker is None else invoker.handler
-        if handler is not None:
+        if (handler := self._handler_of(seen, upcast_type)) is not None:
             return handler.retry, handler.name
         if self._is_handler_hidden(seen.message):  # no handler's messages may get fewer attempts than it allows
             return max(self._invokers.values(), key=lambda invoker: invoker.retries).handler.retry, ""
         return DEFAULT_RETRY, ""
 
-    def _handler_of(self, seen: Delivery) -> Handler | None:
-        invoker = None
+    def _handler_of(self, seen: Delivery, upcast_type: str = "") -> Handler | None:
+        if (invoker := self._invokers.get(upcast_type)) is not None:
+            return invoker.handler
+
         if self._unwrapper is not None:
             invoker = self._invokers.get(self._predict_type(seen.message))
         else:

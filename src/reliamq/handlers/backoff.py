@@ -11,7 +11,7 @@ from reliamq.runtime.backoff import exponential_delay, with_jitter
 from reliamq.runtime.text import describe_duration
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
-__all__ = ["Backoff", "average_delay"]
+__all__ = ["DEFAULT_RETRY", "Backoff", "average_delay"]
 
 MAX_SUMMED_ATTEMPTS = 1000
 
@@ -120,3 +120,7 @@ def _is_number(value: object) -> bool:
 
 def _is_exception(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, Exception)
+
+
+DEFAULT_RETRY = Backoff()
+"""The policy without `retry=`. Its identity tells it from an explicit `Backoff()`, which waits out no outage."""

@@ -12,7 +12,8 @@ from typing import Any
 from sqlalchemy import Table
 
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, WorkerContext
-from reliamq.handlers import Backoff, Handler
+from reliamq.handlers import Handler
+from reliamq.handlers.backoff import DEFAULT_RETRY
 from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
 from reliamq.maintenance import Job
 from reliamq.monitoring import Status
@@ -89,7 +90,7 @@ class SagaExtension(Extension):
                 effects="transaction",
                 concurrency=saga._concurrency or DEFAULT_CONCURRENCY,
                 timeout=DEFAULT_TIMEOUT,
-                retry=saga._retry or Backoff(),
+                retry=saga._retry or DEFAULT_RETRY,
                 provided=(),
             )
             handlers.append(replace(handler, _is_sensitive=saga.sensitive))

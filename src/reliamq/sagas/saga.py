@@ -88,7 +88,7 @@ class Saga(Generic[S]):
             `worker.processed_window`. The default is 30 days, or that setting if it is longer.
         sensitive: If true, the dashboard and the CLI hide the state until an operator requests it, and logs and dead
             letters omit the text of errors. A sensitive or encrypted topic in a decorator implies it.
-        retry: The retry policy for errors of the functions. The default is `Backoff()`.
+        retry: The retry policy for errors of the functions. The default is that of a handler.
         concurrency: How many messages of each topic one process handles at once. The default is that of a handler.
         broker: The name of the broker for the timeouts, in the `brokers` setting. Defaults to the `broker` setting.
 

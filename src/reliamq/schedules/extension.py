@@ -9,6 +9,7 @@ from typing import Any
 
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.handlers import Backoff, Effects
+from reliamq.handlers.backoff import DEFAULT_RETRY
 from reliamq.handlers.factories import Factories
 from reliamq.handlers.functions import label_of
 from reliamq.schedules.functions import effects_for, taking_the_run
@@ -61,7 +62,7 @@ class ScheduleExtension(Extension):
             effects=effects_for(function, provided, factories) if effects is None else effects,
             concurrency=1,
             timeout=timeout,
-            retry=Backoff() if retry is None else retry,
+            retry=DEFAULT_RETRY if retry is None else retry,
             provided=provided,
             factories=factories,
         )

@@ -332,6 +332,7 @@ class Settings(BaseSettings):
             Commands read it before they import the application, so setting it in code has no effect.
         profile: `production` makes losses visible and repairable, and needs a database. It changes the defaults of
             `outbox.keep` to 3 days, of `history.keep` to `outbox.keep`, and of `reconcile.every` to 15 seconds.
+            Handlers without `retry=` wait out a dependency's outage of up to an hour.
         environment: The name of the deployment, such as `production`. Servers that `reliamq environment mark` has
             marked refuse a process with another name, or none. Set it in the deployment, and not in a committed file.
         broker: The URL of the broker. It has no default, because an unconfigured application would otherwise relay
