@@ -45,6 +45,8 @@ MAX_SUFFIX_CHARACTERS = 30
 REQUEST_SECONDS = 10.0
 POLL_SECONDS = 1.0
 RETRY_SECONDS = 5.0
+SLOW_REQUEST_SECONDS = 120.0
+"""The timeout in the background, where it holds up no other group."""
 
 MOVED = "schedule '%s': service '%s' has a schedule with this name, so this service uses the topic '%s'"
 UNCHECKED = "cannot check whether another service has a schedule with the same name: %s"
@@ -167,7 +169,7 @@ class ScheduleOwners:
                     worker.update_wait(_group_of(schedule), Reason.SCHEDULE_UNCONFIRMED, applies=True)
 
                 try:
-                    await self._release(worker, backend, schedules)
+                    await self._release(worker, backend, schedules, REQUEST_SECONDS)
                 except _Conflict as conflict:
                     raise ConfigurationError(str(conflict)) from None
                 except Exception as error:
@@ -181,7 +183,7 @@ class ScheduleOwners:
         while held := _held(worker, schedules):
             await asyncio.sleep(RETRY_SECONDS)
             try:
-                await self._release(worker, backend, held)
+                await self._release(worker, backend, held, SLOW_REQUEST_SECONDS)
             except _Conflict as conflict:  # only a new process can choose another topic
                 logger.error("%s", conflict)
                 refused, *schedules = _held(worker, held)
@@ -194,16 +196,18 @@ class ScheduleOwners:
     def _log_failure(self, error: Exception) -> None:
         self._outage_log.warning(RETRYING, summarize_error(error))
 
-    async def _release(self, worker: WorkerContext, backend: Backend, schedules: Sequence[DeclaredSchedule]) -> None:
+    async def _release(
+        self, worker: WorkerContext, backend: Backend, schedules: Sequence[DeclaredSchedule], seconds: float
+    ) -> None:
         """Confirm and release held schedules in order, until the first error."""
-        async with asyncio.timeout(REQUEST_SECONDS) as timeout, open_session(backend, polls=False) as session:
+        async with asyncio.timeout(seconds) as timeout, open_session(backend, polls=False) as session:
             service = await _identify(worker.databases, may_write=True)
             started_at = time.monotonic()
             for schedule in schedules:
                 own = replace(service, function=schedule.function)
                 try:
                     while not await self._confirm(session, schedule, own, started_at):
-                        timeout.reschedule(asyncio.get_running_loop().time() + REQUEST_SECONDS)
+                        timeout.reschedule(asyncio.get_running_loop().time() + seconds)
                         await asyncio.sleep(POLL_SECONDS)
                         await session.watchers[0].refresh()
                 except ConfigurationError as error:  # version 0.3 runs schedules without permissions for the metadata

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable
 from contextlib import nullcontext
@@ -15,6 +14,7 @@ from reliamq.extensions import AppContext
 from reliamq.outages import may_be_transient
 from reliamq.runtime.environment import WrongEnvironment, require_environment
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.runtime.tasks import gather_all
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata
@@ -76,7 +76,7 @@ class EnvironmentVerifier:
         # Opening the storage tells an outage of the broker from one of its metadata
         async with backend.storage() if backend.capabilities.networked else nullcontext():
             try:
-                async with asyncio.timeout(READ_SECONDS):
+                async with inactivity_timeout(READ_SECONDS):
                     await self._check_mark(broker_mark(backend))
             except (BrokerUnavailable, TimeoutError) as error:
                 # Deleting a group must work during a RabbitMQ alarm. Processes check again when they read the routes

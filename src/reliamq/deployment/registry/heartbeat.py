@@ -17,7 +17,7 @@ from reliamq.deployment.registry.roster import Process, Roster, current_process
 from reliamq.deployment.registry.service import share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, LIVE_SECONDS, TAKEOVER_SECONDS, Observed, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
-from reliamq.runtime.backoff import with_jitter
+from reliamq.runtime.backoff import RetryDelay, with_jitter
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Message
@@ -108,6 +108,7 @@ class Heartbeat:
         self._done: tuple[object, ...] | None = None
         self._has_warned = False
         self._lock = asyncio.Lock()
+        self._backoff = RetryDelay(first=2 * TICK_SECONDS, ceiling=HEARTBEAT_SECONDS)
 
     async def run(self) -> None:
         """Write heartbeats until cancelled."""
@@ -170,6 +171,7 @@ class Heartbeat:
             for key in sorted(self._worker_keys - {registration.key}):
                 await self._leave(key)
         self._done = state
+        self._backoff.reset()
 
     def _is_missing_from(self, stored: Observed[Registration] | None) -> bool:
         """Return whether a registration lacks anything that the heartbeat of another process would not add."""
@@ -244,13 +246,13 @@ class Heartbeat:
             environment=self._watcher.environment,
         )
 
-    def _report(self, error: Exception) -> float | None:
+    def _report(self, error: Exception) -> float:
         if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # the watcher reports these
             logger.debug("cannot write a heartbeat: %r", error)
         elif not self._has_warned:
             self._has_warned = True
             logger.warning(UNWRITABLE, self._watcher.backend.url, summarize_error(error))
-        return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
+        return DENIED_SECONDS if isinstance(error, ConfigurationError) else self._backoff.longer()
 
 
 def _takeover_ages(stored: Observed[Registration] | None) -> dict[tuple[str, str], float]:

@@ -24,12 +24,13 @@ TIMEOUT_SECONDS = 3.0
 DEFAULT_SOURCE = Settings.model_fields["source"].default
 
 
-async def identify_service(databases: Databases, *, may_write: bool = True) -> Service:
+async def identify_service(databases: Databases, *, may_write: bool = True, seconds: float | None = None) -> Service:
     """Return the application's service. This raises no database error, and takes at most a few seconds.
 
     Args:
         databases: The application's databases.
         may_write: Whether to store an id in a database that has none yet.
+        seconds: A longer timeout.
 
     Returns:
         The service. Its `database_id` is empty while the database or its tables are unavailable.
@@ -40,7 +41,7 @@ async def identify_service(databases: Databases, *, may_write: bool = True) -> S
         return Service(name)
 
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(seconds or TIMEOUT_SECONDS):
             return await read_service(databases, may_write=may_write)
     except Exception as error:  # whatever needs the database reports its outage
         logger.debug("cannot identify the database: %s", summarize_error(error))

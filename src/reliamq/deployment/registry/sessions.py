@@ -30,6 +30,7 @@ logger = logging.getLogger("reliamq.deployment")
 
 IDENTITY_SECONDS = 60.0
 IDENTITY_RETRY_SECONDS = 2.0
+SERVICE_SECONDS = 5.0
 FIRST_IDENTITY_SECONDS = 3.0
 """The first heartbeat waits this long for the other broker's identity. A registration without it delays a move."""
 
@@ -94,6 +95,9 @@ class Session:
 
         self.is_started = True
         self.serve()
+        if self._service is not None:
+            self._start(poll(self._service.retry, SERVICE_SECONDS, _retry_identity, initial_delay=SERVICE_SECONDS))
+
         for watcher in self.watchers:
             partner = next((other for other in self.watchers if other is not watcher), None)
             self._start(watcher.poll())
@@ -171,7 +175,7 @@ async def _read_identity(watcher: Watcher) -> None:
 
 
 def _retry_identity(error: Exception) -> float:
-    logger.debug("cannot read the identity of a broker: %r", error)  # its watcher reports a lasting failure
+    logger.debug("cannot read an identity: %r", error)  # a watcher or a heartbeat reports a lasting failure
     return IDENTITY_RETRY_SECONDS
 
 

@@ -92,6 +92,7 @@ class Watcher:
         self._unsettled_since: dict[str, float] = {}  # by topic
         self._brief_read_until = -math.inf
         self._has_warned = False
+        self._has_responded = False  # whether the broker answered a probe after the latest read had failed
         self._failed_at: dict[str, float] = {}
         self._failure_log = OutageLog(logger)
 
@@ -183,6 +184,7 @@ class Watcher:
                 self.snapshot = parse(entries, started, self.snapshot)
                 self._extend_leases(started)
                 self.error = None
+                self._has_responded = False
                 self._fail_open_until = -math.inf
             return self.snapshot
 
@@ -302,11 +304,12 @@ class Watcher:
         """Keep the snapshot recent, until cancelled."""
         backoff = RetryDelay(first=0.1, ceiling=1.0)
         while True:
+            started = time.monotonic()
             if await self._poll_once():
                 backoff.reset()
                 await asyncio.sleep(self._poll_seconds())
             else:
-                await asyncio.sleep(backoff.longer())
+                await asyncio.sleep(max(backoff.longer(), min(time.monotonic() - started, POLL_SECONDS)))
 
     def poll_often(self) -> None:
         """Read more often for a few seconds, because messages wait for a change of the metadata."""
@@ -327,12 +330,16 @@ class Watcher:
 
         if self.role is not Role.ONLY:
             self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))
-        elif await self._responds() and (error := await self.try_refresh()) is not None and await self._responds():
+            return False
+
+        had_responded = self._has_responded
+        self._has_responded = await self._responds()
+        if had_responded and self._has_responded:  # before and after this read, so no outage explains its failure
             self._fail_open(error)
             self._notify_observers()
         else:
             self._fail_open_until = -math.inf
-        return error is None
+        return False
 
     async def try_refresh(self) -> Exception | None:
         """Like `refresh`, but return the error."""

@@ -13,7 +13,7 @@ from math import inf
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.deployment.relays.comparison import Comparison
+from reliamq.deployment.relays.comparison import BROKER_TIMEOUT_SECONDS, Comparison
 from reliamq.deployment.relays.rules import LIVE_SECONDS, Conflict, is_live, is_valid, must_wait, overriding_keep
 from reliamq.deployment.relays.storage import change_relays, read_relays
 from reliamq.extensions import AppContext
@@ -31,7 +31,10 @@ logger = logging.getLogger("reliamq.deployment")
 
 RENEWAL_SECONDS = LIVE_SECONDS / 3
 WAITING_SECONDS = 2.0
+MIN_PAUSE_SECONDS = 5.0
 TIMEOUT_SECONDS = 20.0
+SLOW_BROKER_SECONDS = 30.0
+"""The job waits this long for a broker's identity, because no message waits for the job."""
 LAST_IDENTITY_SECONDS = 1.0
 """A stopping relay waits only this long for its brokers, which leaves time to write its record."""
 REMINDER_SECONDS = 600.0
@@ -74,16 +77,19 @@ class RelayAdmission:
     async def _check_now(self) -> None:
         try:
             async with self._maintenance.sharing_connections(), self._maintenance.databases() as databases:
-                await self._check(databases)
+                await self._check(databases, BROKER_TIMEOUT_SECONDS)
         except (SQLAlchemyError, OSError, ReliamqError) as error:
             if self._expires_at == -inf:
                 raise OSError(f"cannot read the records of the other relays: {summarize_error(error)}") from error
             logger.debug("the job will check the other relays again: %s", summarize_error(error))
 
-    async def _run(self, run: JobRun) -> None:
+    async def _run(self, run: JobRun) -> float:
+        started_at = time.monotonic()
         async with self._lock:
             if self._expires_at > -inf:  # otherwise the relay has no broker or no outbox yet
-                await self._check(run.databases)
+                await self._check(run.databases, SLOW_BROKER_SECONDS)
+
+        return max(MIN_PAUSE_SECONDS, started_at + RENEWAL_SECONDS - time.monotonic())  # the record must not expire
 
     async def _stop(self, run: JobRun) -> None:
         if self._is_production and self._started_at < inf:
@@ -95,15 +101,15 @@ class RelayAdmission:
         self._started_at = inf  # a relay that returns from standby is admitted anew
         self._expires_at = -inf
 
-    async def _check(self, databases: Databases) -> None:
+    async def _check(self, databases: Databases, broker_seconds: float) -> None:
         if time.time() < self._expires_at and not self._is_waiting:  # a failing job must not hold up messages
             self._expires_at = time.time() + LIVE_SECONDS
 
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS + broker_seconds):
             stored = [relay for relay in await read_relays(databases) if relay.name != self._name]
             others = [relay for relay in stored if is_valid(relay)]
             if others or self._is_production:
-                await self._comparison.identify_brokers()
+                await self._comparison.identify_brokers(broker_seconds)
 
             was_admitted = self._started_at < inf
             self._decide(await self._comparison.conflicts_with(others))

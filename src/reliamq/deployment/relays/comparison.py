@@ -23,7 +23,7 @@ from reliamq.spi import Backend, Finding, KeepsMetadata, ReliamqError, Severity
 from reliamq.stores import Databases
 from reliamq.stores.progress_table.relays import RelayRecord, StoredRelay
 
-__all__ = ["Comparison"]
+__all__ = ["BROKER_TIMEOUT_SECONDS", "Comparison"]
 
 logger = logging.getLogger("reliamq.deployment")
 

@@ -30,7 +30,7 @@ __all__ = ["Recorder"]
 
 logger = logging.getLogger("reliamq.deployment")
 
-DATABASE_TIMEOUT_SECONDS = 5.0
+DATABASE_TIMEOUT_SECONDS = 20.0
 PREVIOUS_BROKER_SECONDS = 5.0
 
 

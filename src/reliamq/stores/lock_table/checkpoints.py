@@ -34,7 +34,7 @@ LAST_LOSS = f"{PREFIX}last-loss"
 LAST_BROKER_LOSS = f"{PREFIX}last-broker-loss"
 CLOCK_MARGIN_SECONDS = 2.0
 """For the clocks of workers, which date the messages."""
-TIMEOUT_SECONDS = 10.0
+TIMEOUT_SECONDS = 20.0
 
 
 class DatabaseCheckpoints(LockTable):
