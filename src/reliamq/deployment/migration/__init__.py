@@ -6,7 +6,7 @@ to which it is responding, which another service had sent to the old broker. The
 
 1. Wait until the registrations show that every service and group can follow.
 2. Rehearse: wait for the messages that are pending now. That sets the time limit of the hold.
-3. Write a plan into the open route, and wait for the publishers' extended leases to expire.
+3. Write a plan into the open route, and wait for the publishers' extended leases to expire. Rehearse again.
 4. Write the route `announced`, and wait for their long leases to expire.
 5. Write `holding`, and wait for their short leases to expire.
 6. List each group's pending messages, and wait for all but the non-blocking retries.

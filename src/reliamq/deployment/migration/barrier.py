@@ -88,8 +88,8 @@ class Barrier:
             return True
         return False
 
-    async def announce(self) -> bool:
-        """Tell the publishers to expect a hold, and wait until none of them relies on a long or an extended lease."""
+    async def plan(self) -> bool:
+        """Wait until no publisher relies on an extended lease. That takes so long that a rehearsal is outdated."""
         entry = (await self._watcher.refresh()).routes.get(self._topic)
         if entry is not None and entry.value.phase != Phase.OPEN:
             return False
@@ -99,8 +99,11 @@ class Barrier:
             await self._write(replace(self.route, plan=Plan.WAITING), 0 if entry is None else entry.revision)
         if self.route.plan == Plan.WAITING:
             await self._outlast(EXTENDED_LEASE_SECONDS)
+        return self._written is not None
 
-        if not await self.advance(replace(self.route, phase=Phase.ANNOUNCED, plan=Plan.READY)):
+    async def announce(self) -> bool:
+        """Tell the publishers to expect a hold, and wait until none of them relies on a long or an extended lease."""
+        if not (await self.plan() and await self.advance(replace(self.route, phase=Phase.ANNOUNCED, plan=Plan.READY))):
             return False
 
         await self._outlast(LONG_LEASE_SECONDS)

@@ -44,6 +44,12 @@ class Cutover:
             if not (await self._is_ready(topic) and await barrier.rehearse()):
                 return
 
+        if not await barrier.plan():
+            return
+        async with self._slots:
+            if not await barrier.rehearse():
+                return
+
         try:
             if await barrier.announce():
                 async with self._slots:

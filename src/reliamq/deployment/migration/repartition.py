@@ -116,6 +116,8 @@ async def _attempt(watcher: Watcher, topic: str, count: int, report: Callable[[s
 
     try:
         report(f"telling the publishers, which takes {LEASE_WAIT}")
+        if not (await barrier.plan() and await barrier.rehearse()):
+            return False
         if not (await barrier.announce() and await barrier.hold()):
             return False
 
