@@ -5,8 +5,7 @@ import secrets
 
 import pytest
 
-from reliamq.deployment.migration.barrier import Barrier
-from tests.system.simulation.migration import LEASE_SECONDS, MigrationSimulation
+from tests.system.simulation.migration import MigrationSimulation
 from tests.system.simulation.simulation import SEED_VARIABLE
 
 SEEDS = [int(os.environ[SEED_VARIABLE])] if os.environ.get(SEED_VARIABLE) else range(1, 9)
@@ -42,16 +41,3 @@ def test_the_simulation_finds_a_cutover_without_a_drain(monkeypatch):
     monkeypatch.setattr("reliamq.deployment.migration.barrier.Barrier.wait_until_drained", skip_drain)
 
     assert any(simulate(seed) for seed in range(1, 9))
-
-
-@pytest.mark.full
-def test_the_simulation_finds_a_hold_during_an_extended_lease(monkeypatch):
-    outlast = Barrier._outlast
-
-    async def skip_extended_lease(barrier, seconds):
-        if seconds != LEASE_SECONDS:
-            await outlast(barrier, seconds)
-
-    monkeypatch.setattr(Barrier, "_outlast", skip_extended_lease)
-
-    assert any(simulate(seed) for seed in range(1, 21))

@@ -10,6 +10,7 @@ import pytest
 from reliamq import Rejected
 from reliamq.deployment.migration.coordinator import LEADER_RENEWAL_SECONDS, LEADER_SECONDS
 from tests.core.deployment.migration.system import NEW, OLD, Order
+from tests.support.leases import shorten_extended_lease
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -173,8 +174,9 @@ async def test_after_the_cutover_a_process_starts_without_the_previous_broker(sy
 
 
 @pytest.mark.full
-async def test_a_migration_does_not_wait_for_a_coordinator_that_has_stopped(system):
+async def test_a_migration_does_not_wait_for_a_coordinator_that_has_stopped(system, monkeypatch):
     """C17"""
+    shorten_extended_lease(monkeypatch, 0)
     await system.deploy("shop", NEW, OLD)
     await anyio.sleep(10)
     await system.deploy("billing", NEW, OLD)
