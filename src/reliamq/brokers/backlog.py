@@ -19,6 +19,7 @@ from functools import partial
 from reliamq.brokers.contract import Brokers
 from reliamq.brokers.status import open_group_reader
 from reliamq.parts.pending import NewListing, TopicGroup
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
@@ -188,7 +189,7 @@ class BacklogReader:
         seconds = TIMEOUT_SECONDS + SECONDS_PER_GROUP * len(groups) + scan_seconds
         listings: Mapping[TopicGroup, _Listing]
         try:
-            async with asyncio.timeout(seconds):
+            async with inactivity_timeout(seconds):
                 if isinstance(backend, ListsPending):
                     listings = await list_pending(backend, groups, new_scan, seconds=None)
                 else:

@@ -26,7 +26,7 @@ logger = logging.getLogger("reliamq.backends")
 Client = TypeVar("Client")
 Settings = TypeVar("Settings")
 
-CHECK_TIMEOUT_SECONDS = 3.0
+CHECK_TIMEOUT_SECONDS = 4.5
 """Shorter than the timeout of any read, so that a read still succeeds after its connection has died silently."""
 
 _active = ContextVar["ClientCache | None"]("reliamq client cache", default=None)

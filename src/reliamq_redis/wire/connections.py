@@ -24,6 +24,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.inactivity import inactivity_timeout, note_reply
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue
+from reliamq.runtime.tasks import end_tasks
 from reliamq_redis.scripts import Script
 from reliamq_redis.wire.errors import CLIENT_ERRORS, is_replica_error
 
@@ -56,6 +57,7 @@ class Connection:
     Attributes:
         raw: redis-py's connection. A caller that uses it must call `close` if a reply does not arrive.
         lost: Whether the connection is closed.
+        unread: The number of replies that a cancelled request has left behind.
     """
 
     def __init__(self, raw: Any, timeout: float) -> None:
@@ -64,6 +66,7 @@ class Connection:
         self._has_waitaof = False
         self._prepared_replicas = -1
         self.lost = False
+        self.unread = 0
 
     async def prepare(self, replicas: int | None) -> None:
         """Check that `wait` will work, before anything is written.
@@ -152,7 +155,7 @@ class Connection:
             The replies in order. An error reply is returned, not raised.
         """
         seconds = self._timeout if seconds is None else seconds
-        if self.lost:
+        if self.lost or self.unread:  # it would read a late reply as its own
             raise RequestInDoubt("the connection is closed")
 
         try:
@@ -160,26 +163,31 @@ class Connection:
                 # redis-py's encoder inspects every argument, which costs a sixth of the publishing time
                 packed = b"".join([pack_command(tuple(command)) for command in commands])
                 await self.raw.send_packed_command(packed, check_health=False)
-                replies = [await self._read_reply() for _ in commands]
-            note_reply()
-
-            # The server was demoted. Its host name may resolve to the new primary, so force a reconnect.
-            if any(map(_contains_replica_error, replies)):
-                await self.close()
-            return replies
+                self.unread = len(commands)
+                return await self.read_replies()
         except CLIENT_ERRORS as error:
             await self.close()
             raise RequestInDoubt(str(error) or f"no reply within {seconds:.1f} s") from error
-        except BaseException:
-            # After a cancellation, the next command would read this request's late reply as its own
-            await self.close()
+        except BaseException as error:
+            if not (self.unread and isinstance(error, asyncio.CancelledError)):
+                await self.close()
             raise
 
-    async def _read_reply(self) -> Any:
-        try:
-            return await self.raw.read_response()
-        except ResponseError as error:
-            return error
+    async def read_replies(self) -> list[Any]:
+        """Return the unread replies. After one of `CLIENT_ERRORS`, the caller must close the connection."""
+        replies = []
+        while self.unread:
+            try:
+                replies.append(await self.raw.read_response(disconnect_on_error=False))
+            except ResponseError as error:
+                replies.append(error)
+            self.unread -= 1
+        note_reply()
+
+        # The server was demoted. Its host name may resolve to the new primary, so force a reconnect.
+        if any(map(_contains_replica_error, replies)):
+            await self.close()
+        return replies
 
     async def close(self) -> None:
         self.lost = True
@@ -223,6 +231,9 @@ def single_reply(replies: Sequence[Any]) -> Any:
 class ConnectionPool:
     """Lends each connection to a server to one caller at a time, and keeps unused connections for reuse.
 
+    If a caller is cancelled, its connection still finishes opening or reading, and then becomes unused. On a slow
+    server, a caller with a deadline would otherwise never get past the handshake.
+
     Args:
         client: Creates the connections.
         timeout: The timeout of connecting, and of a request.
@@ -235,6 +246,7 @@ class ConnectionPool:
         self._connections = WeakSet[Connection]()
         self._growth = PoolGrowth(self, TaskQueue(), seconds=timeout, report=self._log_wait)
         self._throttle = LogThrottle()
+        self._unfinished = set[asyncio.Task[Any]]()
         self._closed = False
 
     def has_open(self) -> bool:
@@ -261,6 +273,15 @@ class ConnectionPool:
             if await candidate.is_open():  # many servers close idle connections
                 return candidate
 
+        connecting = asyncio.create_task(self._connect(), name="Redis connection")
+        try:
+            await asyncio.wait({connecting})
+        except asyncio.CancelledError:
+            self._release_later(connecting)
+            raise
+        return connecting.result()
+
+    async def _connect(self) -> Connection:
         raw = self._client.connection_pool.make_connection()
         try:
             async with inactivity_timeout(self._timeout):
@@ -275,13 +296,37 @@ class ConnectionPool:
         return connection
 
     async def release(self, connection: Connection) -> None:
-        """Take back a connection. It must have been closed if a reply is outstanding."""
+        """Take back a connection. If a reply to a command on `raw` is outstanding, it must have been closed."""
         if self._closed:
             await connection.close()
         elif connection.lost:
             await self.close_unused()  # the server is probably down or demoted, so these are useless too
+        elif connection.unread:
+            self._release_later(asyncio.create_task(self._discard_replies(connection), name="late Redis replies"))
         else:
             self._unused.append((connection, time.monotonic()))
+
+    async def _discard_replies(self, connection: Connection) -> Connection:
+        try:
+            async with asyncio.timeout(self._timeout + WAIT_GRACE_SECONDS):
+                await connection.read_replies()
+        except BaseException:
+            await connection.close()
+            raise
+        return connection
+
+    def _release_later(self, task: asyncio.Task[Connection]) -> None:
+        def release(_: object) -> None:
+            self._unfinished.discard(task)
+            if task.cancelled():
+                return
+            if (error := task.exception()) is not None:  # the next caller reports a lasting failure
+                logger.debug("a connection without a user has failed: %s", summarize_error(error))
+            elif not task.result().lost:
+                self._unused.append((task.result(), time.monotonic()))
+
+        self._unfinished.add(task)
+        task.add_done_callback(release)
 
     async def execute(self, command: tuple[Any, ...]) -> Any:
         """Run a command with no timeout, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
@@ -304,4 +349,7 @@ class ConnectionPool:
     async def close(self) -> None:
         """Close the unused connections now, and each lent connection when it is released."""
         self._closed = True
+        await end_tasks(self._unfinished.copy())
+        for connection in [connection for connection in self._connections if connection.unread]:
+            await connection.close()
         await self.close_unused()

@@ -14,6 +14,7 @@ from hiredis import pack_command
 from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as ClientConnectionError, ResponseError
 
+from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.tasks import end_tasks, map_in_chunks
 from reliamq_redis.wire.connections import Connection, ConnectionPool
 from reliamq_redis.wire.errors import is_replica_error
@@ -22,6 +23,8 @@ __all__ = ["RequestQueue", "map_pipelined"]
 
 PROGRESS_SECONDS = 0.1
 """Each reply restarts the timeout of its batch, but not more often than this."""
+SLOW_SECONDS = 0.5
+"""On a slower server, a queue keeps its only connection between batches. A lease could expire while another opens."""
 CONCURRENT_CALLS = 128
 CONCURRENT_LARGE_CALLS = 16
 """Enough to share round trips, but few enough that replies with whole entries take little memory."""
@@ -55,6 +58,7 @@ class RequestQueue:
         self._max_senders = connections
         self.round_trip_seconds = 0.0
         self._queued = deque[_Request]()
+        self._has_requests = asyncio.Event()
         self._senders = set[asyncio.Task[None]]()
         self._sender_count = 0  # a task stays in `_senders` for a moment after it has stopped taking requests
 
@@ -66,6 +70,7 @@ class RequestQueue:
         """
         request = _Request(pack_command(command), asyncio.get_running_loop().create_future(), parse_as)
         self._queued.append(request)
+        self._has_requests.set()
 
         if self._sender_count < self._max_senders:
             self._sender_count += 1
@@ -107,6 +112,9 @@ class RequestQueue:
         try:
             async with asyncio.timeout(self._timeout) as timeout:
                 await self._exchange(connection, batch, timeout)
+            if self._max_senders == 1 and self.round_trip_seconds > SLOW_SECONDS and not self._queued:
+                self._has_requests.clear()
+                await wait_for_event(self._has_requests, self._timeout)
         except BaseException:  # the next user would read a late reply as its own
             await connection.close()
             raise

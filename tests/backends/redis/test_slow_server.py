@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from reliamq.spi import Ack
+from reliamq.spi import Ack, Confirmation, InDoubt
 from reliamq_redis.backend import RedisBackend
 from tests.backends.redis.helpers import deadline_in, make_message, receive
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -35,3 +35,21 @@ async def test_a_consumer_keeps_its_partition_with_two_seconds_for_each_round_tr
         proxy.heal()
 
     assert "acquiring it again" not in caplog.text
+
+
+async def test_a_publisher_whose_deadlines_pass_keeps_its_connections_and_gets_through(servers, proxy, topic):
+    async with RedisBackend(servers.proxied_url).publisher() as publisher:
+
+        async def send(seconds):
+            (outcome,) = await publisher.send([make_message(topic, "late")], deadline=deadline_in(seconds))
+            return outcome
+
+        assert isinstance(await send(TIMEOUT_SECONDS), Confirmation)
+        connections = proxy.accepted
+        proxy.delay(0.3)
+        assert isinstance(await send(0.1), InDoubt)
+
+        assert not isinstance(await send(0.1), Confirmation)  # its connection is busy, and another opens too late
+        proxy.heal()
+        assert isinstance(await send(TIMEOUT_SECONDS), Confirmation)
+        assert proxy.connections == proxy.accepted > connections
