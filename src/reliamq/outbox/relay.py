@@ -138,6 +138,7 @@ class Relay:
 
         self._clean_at = time.monotonic()
         self._send_lock = asyncio.Lock()
+        self._send_seconds = 0.0
         self._backlog = asyncio.Event()
         self._backoff = TopicBackoff()
         self._batch_size = BatchSize(batch)
@@ -375,11 +376,17 @@ class Relay:
             self._backoff.stop_throttling()
 
     async def _send(self, rows: Sequence[OutboxRow], deadline: float) -> Iterable[tuple[OutboxRow, Outcome]]:
-        """Publish the rows, and return each row with its outcome. Past the deadline, send and return nothing."""
+        """Publish the rows, and return each row with its outcome. Without enough time left, send and return nothing."""
+        must_wait = self._send_lock.locked()
         async with self._send_lock:  # the publisher contract allows only one call at a time
-            if time.monotonic() >= deadline:  # the rows may soon belong to another relay
+            # Past the deadline, the rows may soon belong to another relay. Behind a slow batch, this one would end in
+            # doubt and be sent twice, whereas a new claim has its full time.
+            started = time.monotonic()
+            if started + (self._send_seconds if must_wait else 0) >= deadline:
                 return ()
+
             outcomes = await self._publisher.send([row.message for row in rows], deadline=deadline, chained=True)
+            self._send_seconds = time.monotonic() - started
 
         if len(outcomes) != len(rows):  # an outcome must never be attributed to the wrong row
             raise ValueError(f"the publisher gave {len(outcomes)} outcomes for {len(rows)} messages")

@@ -1,5 +1,8 @@
 """A relay's progress while the broker leaves messages unconfirmed."""
 
+import time
+
+import anyio
 import pytest
 
 from reliamq.outbox import topic_backoff
@@ -49,3 +52,21 @@ async def test_rows_that_stay_in_doubt_do_not_block_later_rows_of_their_topic(en
             await eventually(lambda before=broker.calls: broker.calls > before + 2)
             await add(engine, ("ada", number))
             await eventually(lambda number=number: number in broker.numbers("ada"))
+
+
+@pytest.mark.full
+async def test_a_batch_is_not_sent_behind_a_slow_one_if_it_would_end_in_doubt(engine, store):
+    seconds = 1.9
+    seconds_left = []
+
+    class DistantBroker(Recorder):
+        async def send(self, batch, *, deadline, **options):
+            seconds_left.append(deadline - time.monotonic())
+            await anyio.sleep(seconds)
+            return await super().send(batch, deadline=deadline, **options)
+
+    await add(engine, *((f"account-{number}", number) for number in range(200)))
+
+    await drain(store, DistantBroker(), lease=6)
+
+    assert min(seconds_left) > 3 - seconds  # what would be left after waiting for another batch
