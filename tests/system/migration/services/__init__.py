@@ -8,10 +8,12 @@ Each service records what it sends and what it applies in the transaction that d
 
 import sys
 
-if "pytest" not in sys.modules:  # a process of a service; in pytest's own, the change would reach other tests
+from tests.support.load import RATE
+
+if "pytest" not in sys.modules and not RATE:  # in pytest's own process, the change would reach other tests
     from reliamq.deployment.migration import barrier
     from reliamq.deployment.registry import watcher
 
-    # Each move would otherwise wait two minutes. The tests of `reliamq prove --migrate-to` have the real lease
+    # Each move would otherwise wait two minutes. The release check and `reliamq prove` have the real lease
     vars(watcher)["EXTENDED_LEASE_SECONDS"] = 20.0
     vars(barrier)["EXTENDED_LEASE_SECONDS"] = 20.0
