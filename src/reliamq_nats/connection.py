@@ -17,6 +17,7 @@ from nats.errors import Error
 
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.parts.credentials import Credentials, CredentialsUnavailable, reporting_login
+from reliamq.runtime.inactivity import note_reply
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 from reliamq_nats.private import PatchedClient, create_client
 from reliamq_nats.settings import NatsSettings
@@ -193,6 +194,7 @@ class Connection:
 
         if any(map(_is_served, responses)):
             self._served_at = time.monotonic()
+            note_reply()
         elif responses:
             await self._close_if_isolated(client)
 

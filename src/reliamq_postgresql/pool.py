@@ -14,6 +14,7 @@ import asyncpg
 from reliamq.parts.closing import start_whole
 from reliamq.parts.credentials import Credentials, reporting_login
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
@@ -157,6 +158,7 @@ class Session:
         else:
             rows = await self._fetch(statement, *values)
 
+        note_reply()
         if self._replication_cancelled:
             raise ConnectionError("the wait for replication was cancelled; a synchronous standby may lack it")
         return rows

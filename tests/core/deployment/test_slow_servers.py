@@ -13,6 +13,7 @@ from reliamq.deployment.registry import service
 from reliamq.deployment.registry.snapshot import read_snapshot
 from reliamq.logkit.backend import LogBackend
 from reliamq.logkit.metadata import LogMetadata
+from reliamq.runtime.inactivity import note_reply
 from reliamq.settings import RelaySettings
 from tests.core.deployment.migration.system import CAPABILITIES, OLD, Deployment, Order
 from tests.support.memory_log import MemoryBroker
@@ -96,6 +97,41 @@ async def test_a_schedule_begins_to_run(cancelled, tmp_path):
         assert runs
     finally:
         await deployment.stop()
+
+
+@pytest.mark.full
+async def test_a_slow_check_for_a_wipe_does_not_make_one_batch_after_another_time_out(tmp_path, monkeypatch):
+    append = MemoryBroker.append
+    read_identity = LogBackend.read_identity
+    delays = [10]  # the first batch ends in doubt
+    sent = []
+
+    async def append_slowly(broker, topic, records):
+        sent.extend(records)
+        await anyio.sleep(delays.pop() if delays else 4)
+        return await append(broker, topic, records)
+
+    async def read_slowly(backend):
+        for _ in range(3):
+            await anyio.sleep(2)
+            note_reply()
+        return await read_identity(backend)
+
+    app, orders = create_app(database=f"sqlite:///{tmp_path}/shop.db")
+    deployment = Deployment(app, has_worker=False, has_relay=True)
+    try:
+        await anyio.sleep(10)
+        monkeypatch.setattr(MemoryBroker, "append", append_slowly)
+        monkeypatch.setattr(LogBackend, "read_identity", read_slowly)
+        for number in range(20):
+            async with app.transaction() as session:
+                outbox.add(session, orders, Order(number=number, account=0))
+            await anyio.sleep(5)
+    finally:
+        await deployment.stop()
+
+    assert len({record.body for record in sent}) >= 18
+    assert len(sent) < 30
 
 
 async def test_a_heartbeat_that_keeps_failing_is_retried_less_often():

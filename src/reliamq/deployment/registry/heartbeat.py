@@ -14,12 +14,13 @@ from math import inf
 from reliamq.deployment.registry.entries import Leader, Registration
 from reliamq.deployment.registry.identity import ServiceIdentity
 from reliamq.deployment.registry.roster import Process, Roster, current_process
-from reliamq.deployment.registry.service import share_origin
+from reliamq.deployment.registry.service import TIMEOUT_SECONDS, share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, LIVE_SECONDS, TAKEOVER_SECONDS, Observed, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.backoff import RetryDelay, with_jitter
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Message
 
 __all__ = ["Heartbeat", "Usage"]
@@ -108,11 +109,16 @@ class Heartbeat:
         self._done: tuple[object, ...] | None = None
         self._has_warned = False
         self._lock = asyncio.Lock()
+        self._refreshing: asyncio.Task[bool] | None = None
         self._backoff = RetryDelay(first=2 * TICK_SECONDS, ceiling=HEARTBEAT_SECONDS)
 
     async def run(self) -> None:
         """Write heartbeats until cancelled."""
-        await poll(self._beat, TICK_SECONDS, self._report)
+        try:
+            await poll(self._beat, TICK_SECONDS, self._report)
+        finally:
+            if self._refreshing is not None:
+                await end_tasks({self._refreshing})
 
     async def beat_now(self) -> None:
         """Write the registration if it is due, and read it back. Errors are logged."""
@@ -152,7 +158,7 @@ class Heartbeat:
         stored = snapshot.registrations.get(registration.key)
         is_missing = self._is_missing_from(stored)
         is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS or is_missing
-        if is_due and self._should_refresh(registration, snapshot) and await self._service.refresh():
+        if is_due and self._should_refresh(registration, snapshot) and await self._refresh_service():
             await self._write_if_due()
             return
 
@@ -172,6 +178,15 @@ class Heartbeat:
                 await self._leave(key)
         self._done = state
         self._backoff.reset()
+
+    async def _refresh_service(self) -> bool:
+        """Return whether the service has changed. A slow read goes on, because cancelling it costs its connection."""
+        if self._refreshing is not None and not self._refreshing.done():
+            return False
+
+        self._refreshing = asyncio.create_task(self._service.refresh(), name="reliamq database identity")
+        done, _ = await asyncio.wait({self._refreshing}, timeout=TIMEOUT_SECONDS)
+        return bool(done) and self._refreshing.result()
 
     def _is_missing_from(self, stored: Observed[Registration] | None) -> bool:
         """Return whether a registration lacks anything that the heartbeat of another process would not add."""

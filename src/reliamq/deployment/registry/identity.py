@@ -40,14 +40,12 @@ class ServiceIdentity:
         self._service: Service | None = None
         self._server_started_at: object = None
         self._read_at = -inf
-        self._was_slow = False
         self.is_unverified = False
 
     def reset(self) -> None:
         """Forget the service, because the settings may have changed."""
         self._service = None
         self._server_started_at = None
-        self._was_slow = False
         self.is_unverified = False
 
     async def get(self, seconds: float | None = None) -> Service:
@@ -63,18 +61,11 @@ class ServiceIdentity:
         return service
 
     async def retry(self) -> None:
-        """Repeat a failed `get` or `refresh` with the time that a slow database needs. No heartbeat waits for this."""
-        if self._service is None:
-            await self.get(SLOW_TIMEOUT_SECONDS)
-        elif self.is_unverified:
-            await self._verify(SLOW_TIMEOUT_SECONDS)
+        """Repeat a failed `get` with the time that a slow database needs. No heartbeat waits for this."""
+        await self.get(SLOW_TIMEOUT_SECONDS)
 
     async def refresh(self) -> bool:
         """Read the id again if PostgreSQL has restarted or was replaced, and return whether it has changed."""
-        self.is_unverified |= self._was_slow  # `retry` does it, because a timeout would cost the shared connection
-        return not self.is_unverified and await self._verify(TIMEOUT_SECONDS)
-
-    async def _verify(self, seconds: float) -> bool:
         known = self._service
         url = self._get_settings().database or ""
         if known is None or not url.startswith("postgres") or time.monotonic() < self._read_at + FRESH_SECONDS:
@@ -83,15 +74,13 @@ class ServiceIdentity:
         self._read_at = time.monotonic()
         self.is_unverified = True
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(SLOW_TIMEOUT_SECONDS):
                 with low_priority():
                     await self._read_after_restart(url)
         except Exception as error:  # whatever needs the database reports its outage
             logger.debug("cannot identify the database again: %s", summarize_error(error))
         else:
             self.is_unverified = False
-
-        self._was_slow = time.monotonic() > self._read_at + TIMEOUT_SECONDS / 2
         return self._service != known
 
     async def _read_after_restart(self, url: str) -> None:

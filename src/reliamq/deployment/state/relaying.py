@@ -36,6 +36,8 @@ logger = logging.getLogger("reliamq.deployment")
 MAX_WAIT_SECONDS = 5.0
 """A batch waits for a check at most this long, and for at most half of its own time."""
 MIN_INTERVAL_SECONDS = 1.0
+SLOW_SECONDS = 60.0
+"""For this long after a check has passed too late, no batch waits. It would time out, and so cause the next check."""
 HOLD_SECONDS = 30.0
 """After a sign of a loss, rows stay in the outbox until the check has passed, but for at most this long."""
 EXPECTED_OUTCOMES = frozenset({Confirmation, HeldBack})
@@ -55,6 +57,7 @@ class RestoringPublisher:
         self._in_doubt: dict[str | None, ConfiguredBroker] = {}
         self._checks: dict[str | None, asyncio.Task[None]] = {}
         self._passed_at: dict[str | None, float] = {}
+        self._slow_until: dict[str | None, float] = {}
         self._reported_losses = broker_losses.count
         self._held_until = -inf
 
@@ -134,7 +137,8 @@ class RestoringPublisher:
             is_due = now >= self._passed_at.get(name, -inf) + MIN_INTERVAL_SECONDS
             if name in self._in_doubt and is_due and not is_running:
                 self._checks[name] = asyncio.create_task(self._check(broker), name="reliamq broker identity")
-                started.append(self._checks[name])
+                if now >= self._slow_until.get(name, -inf):
+                    started.append(self._checks[name])
 
         if started:
             await asyncio.wait(started, timeout=_wait_before(deadline))
@@ -143,6 +147,7 @@ class RestoringPublisher:
         recorder = self._recorder
         member = broker.members[0]
         reported_losses = broker_losses.count
+        started_at = time.monotonic()
 
         try:
             if await identify(member) != recorder.identities.get(masked(member.url)):
@@ -153,6 +158,8 @@ class RestoringPublisher:
         except Exception as error:  # the next batch tries again
             self._outage_log.warning("cannot check whether %s was wiped: %s", member.url, summarize_error(error))
         else:
+            if time.monotonic() > started_at + MAX_WAIT_SECONDS:
+                self._slow_until[broker.name] = time.monotonic() + SLOW_SECONDS
             if reported_losses == broker_losses.count:  # otherwise the identity may be older than the loss
                 self._in_doubt.pop(broker.name, None)
                 self._passed_at[broker.name] = time.monotonic()

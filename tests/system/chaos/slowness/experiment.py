@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from tests.system.chaos.faults.definition import DATABASE
 from tests.system.chaos.slowness.faults import SLOW_FAULTS
+from tests.system.chaos.slowness.latency import text_in
 from tests.system.chaos.slowness.result import SlownessResult
 from tests.system.chaos.slowness.system import LOAD, RATE
 from tests.system.scale import checker
@@ -119,6 +120,8 @@ class SlownessExperiment:
         else:
             discarded = [connection for connection in closed if connection.is_lasting]
 
+        for connection in discarded:
+            self._system.note(f"DISCARDED {connection.describe()} … {text_in(connection.ending)}")
         self.result.discarded_connections = len(discarded)
         if self.result.discarded_connections:
             self._fail(f"{self.result.discarded_connections} connections were closed although they still answered")

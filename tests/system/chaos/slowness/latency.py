@@ -49,6 +49,7 @@ class Connection:
     Attributes:
         is_lasting: Whether it was open long before the delay. Some jobs connect for each run.
         greeting: The first bytes from the client, which name the purpose of a new connection.
+        ending: Its last bytes.
         answered_at: When the server last sent data.
         closed_at: When the client closed the connection, unless the server did so first.
     """
@@ -56,6 +57,7 @@ class Connection:
     port: int
     is_lasting: bool
     greeting: bytes = b""
+    ending: bytes = b""
     answered_at: float = -inf
     closed_at: float | None = None
     is_closed: bool = False
@@ -75,9 +77,12 @@ class Connection:
         return self.closed_at is not None and self.answered_at > self.closed_at
 
     def describe(self):
-        words = b" ".join(re.findall(rb"[ -~]{4,}", self.greeting)).decode()
-        purpose = words.rpartition("connection_name")[2][:120]
+        purpose = text_in(self.greeting).rpartition("connection_name")[2][:120]
         return f"a {'lasting' if self.is_lasting else 'new'} connection to port {self.port}: {purpose}"
+
+
+def text_in(data):
+    return b" ".join(re.findall(rb"[ -~]{4,}", data)).decode()
 
 
 def client_ports():
@@ -156,6 +161,7 @@ class SlowLink:
 
         if is_from_client:
             connection.greeting = (connection.greeting + data)[:GREETING_BYTES]
+            connection.ending = (connection.ending + data)[-GREETING_BYTES:]
         elif data:
             connection.answered_at = time.monotonic()
 
