@@ -312,7 +312,8 @@ class RabbitmqMetadata:
             try:
                 yield self._connection
             except BaseException as error:
-                is_answering = self._connection.has_answered_within(self._settings.request_timeout_seconds)
+                # Not the whole timeout, in which a node without a quorum answers the first of two pipelined requests
+                is_answering = self._connection.has_answered_within(self._settings.request_timeout_seconds / 2)
                 if is_answering and not isinstance(error, ConnectionLost):
                     raise  # the broker is only slow, and will close the channel
 

@@ -77,6 +77,7 @@ class ConnectionPair:
         only for another that accepts a connection. Otherwise it is probably frozen, and will continue where it stopped.
         """
         if not self._is_silent(limit):
+            self._has_other_node = False
             return min(unserved_seconds, time.monotonic() - self._silent_at) >= limit
 
         self._silent_at = time.monotonic()

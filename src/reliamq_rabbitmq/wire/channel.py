@@ -348,7 +348,8 @@ class Channel(ClientChannel):
         tag = frame.delivery_tag
         result = PublishResult.CONFIRMED if isinstance(frame, commands.Basic.Ack) else PublishResult.REFUSED
         self._last_confirm_at = time.monotonic()
-        self.owner.confirmed_at = self._last_confirm_at
+        if result is PublishResult.CONFIRMED:
+            self.owner.confirmed_at = self._last_confirm_at
         if not frame.multiple:
             self._resolve(tag, result)
             return

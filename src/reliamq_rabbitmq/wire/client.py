@@ -42,7 +42,7 @@ class Connection(aio_pika.Connection):
         room_lock: Held by the channel that waits for room in the write queue.
         opening_slots: Held by the channels that are being opened.
         channel_opened_at: When the broker last opened a channel, on the monotonic clock.
-        confirmed_at: When it last confirmed or refused a message on any channel.
+        confirmed_at: When it last confirmed a message on any channel.
     """
 
     def __init__(self, url: URL, name: str, ssl_context: ssl.SSLContext | None) -> None:

@@ -312,6 +312,7 @@ class ConnectionPool:
                 await connection.read_replies()
         except BaseException:
             await connection.close()
+            await self.close_unused()  # as in `release`
             raise
         return connection
 
