@@ -16,7 +16,7 @@ from reliamq.spi import OutboxRow
 
 __all__ = ["ChainLimit"]
 
-MAX_WAVES = 32
+MAX_WAVES = 16
 """More waves delay other topics for longer. Fewer slow the hot key down, because each batch needs a claim."""
 
 

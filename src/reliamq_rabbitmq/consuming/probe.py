@@ -69,17 +69,16 @@ class Probe:
         writing = asyncio.create_task(context.writer.publish([record], deadline=started_at + MAX_WAIT_SECONDS))
         try:
             in_time, _ = await asyncio.wait({writing}, timeout=TIMEOUT_SECONDS)
-            while not (writing.done() and writing.result()[0] is PublishResult.CONFIRMED):
-                if await context.writer.is_blocked():
-                    self._pass()
-                    return
-
-                self._fail(started_at)
-                if writing.done() and writing.result()[0] is not PublishResult.CONFIRMED:
+            while not writing.done():
+                if not await self._fail_unless_blocked(context, started_at):
                     return
                 await asyncio.wait({writing}, timeout=TIMEOUT_SECONDS)
         finally:
             await end_tasks({writing})
+
+        if writing.result()[0] is not PublishResult.CONFIRMED:
+            await self._fail_unless_blocked(context, started_at)
+            return
 
         self._failing_since = None
         self.is_passing = bool(in_time)
@@ -90,8 +89,14 @@ class Probe:
         self.is_passing = True
         self._failing_since = None
 
-    def _fail(self, since: float) -> None:
+    async def _fail_unless_blocked(self, context: ConsumerContext, since: float) -> bool:
+        """Record that a write is overdue or refused. Return False if an alarm explains it."""
+        if await context.writer.is_blocked():
+            self._pass()
+            return False
+
         if self.is_passing:
             logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
         self.is_passing = False
         self._failing_since = self._failing_since or since
+        return True

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import cast
@@ -88,22 +88,17 @@ class Barrier:
             return True
         return False
 
-    async def plan(self) -> bool:
-        """Wait until no publisher relies on an extended lease. That takes so long that a rehearsal is outdated."""
-        entry = (await self._watcher.refresh()).routes.get(self._topic)
-        if entry is not None and entry.value.phase != Phase.OPEN:
+    async def announce(self, rehearse: Callable[[], Awaitable[bool]] | None = None) -> bool:
+        """Tell the publishers to expect a hold, and wait until none of them relies on a long or an extended lease.
+
+        Args:
+            rehearse: Runs between the plan and the announcement, because an earlier rehearsal is outdated by then.
+        """
+        if not await self._plan():
             return False
-
-        self._written = entry  # the coordinators of several services share one plan
-        if self.route.plan == Plan.NONE:
-            await self._write(replace(self.route, plan=Plan.WAITING), 0 if entry is None else entry.revision)
-        if self.route.plan == Plan.WAITING:
-            await self._outlast(EXTENDED_LEASE_SECONDS)
-        return self._written is not None
-
-    async def announce(self) -> bool:
-        """Tell the publishers to expect a hold, and wait until none of them relies on a long or an extended lease."""
-        if not (await self.plan() and await self.advance(replace(self.route, phase=Phase.ANNOUNCED, plan=Plan.READY))):
+        if rehearse is not None and not await rehearse():
+            return False
+        if not await self.advance(replace(self.route, phase=Phase.ANNOUNCED, plan=Plan.READY)):
             return False
 
         await self._outlast(LONG_LEASE_SECONDS)
@@ -162,6 +157,19 @@ class Barrier:
                     await self.advance(reopened(self.route))
             except ReliamqError as error:
                 logger.warning("topic '%s' is held until that times out: %s", self._topic, summarize_error(error))
+
+    async def _plan(self) -> bool:
+        """Wait until no publisher relies on an extended lease."""
+        entry = (await self._watcher.refresh()).routes.get(self._topic)
+        if entry is not None and entry.value.phase != Phase.OPEN:
+            return False
+
+        self._written = entry  # the coordinators of several services share one plan
+        if self.route.plan == Plan.NONE:
+            await self._write(replace(self.route, plan=Plan.WAITING), 0 if entry is None else entry.revision)
+        if self.route.plan == Plan.WAITING:
+            await self._outlast(EXTENDED_LEASE_SECONDS)
+        return self._written is not None
 
     async def _write(self, route: Route, revision: int) -> bool:
         self._in_doubt = route

@@ -40,18 +40,13 @@ class Cutover:
     async def attempt(self, topic: str) -> None:
         """Move a topic, unless a service is not ready or the topic cannot be drained now."""
         barrier = Barrier(self._source, topic)
-        async with self._slots:
-            if not (await self._is_ready(topic) and await barrier.rehearse()):
-                return
 
-        if not await barrier.plan():
-            return
-        async with self._slots:
-            if not await barrier.rehearse():
-                return
+        async def rehearse() -> bool:
+            async with self._slots:
+                return await self._is_ready(topic) and await barrier.rehearse()
 
         try:
-            if await barrier.announce():
+            if await rehearse() and await barrier.announce(rehearse):
                 async with self._slots:
                     if await self._is_ready(topic):
                         await change_retirements([self._target.backend, self._source.backend], topic, record_migration)

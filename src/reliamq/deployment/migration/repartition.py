@@ -116,9 +116,7 @@ async def _attempt(watcher: Watcher, topic: str, count: int, report: Callable[[s
 
     try:
         report(f"telling the publishers, which takes {LEASE_WAIT}")
-        if not (await barrier.plan() and await barrier.rehearse()):
-            return False
-        if not (await barrier.announce() and await barrier.hold()):
+        if not (await barrier.announce(barrier.rehearse) and await barrier.hold()):
             return False
 
         report("holding new messages until the earlier ones are finished")
