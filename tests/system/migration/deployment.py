@@ -24,6 +24,7 @@ from tests.system.migration.checker import Books, read_books
 from tests.system.migration.processes import Process, read_records, reliamq_command
 from tests.system.migration.services import ledger
 from tests.system.migration.services.billing import ON_PURPOSE
+from tests.system.upgrade import released
 
 SERVICES = ("shop", "billing")
 STEP_SECONDS = 420.0
@@ -43,6 +44,7 @@ class Deployment:
     Attributes:
         workers: The number of `reliamq run` processes that the next deployment of a service gets.
         is_production: Whether it gets the production profile, and reconciles with the other service.
+        releases: The released commit that the next deployment of a service runs, if not today's source.
         kills: How many processes were killed.
         on_tick: Injects faults.
     """
@@ -50,6 +52,7 @@ class Deployment:
     def __init__(self, folder: Path, databases: Mapping[str, str]) -> None:
         self.workers = 1
         self.is_production = False
+        self.releases: dict[str, str] = {}
         self.kills = 0
         self.on_tick: Callable[[], None] = lambda: None
         self._folder = folder
@@ -124,6 +127,8 @@ class Deployment:
             "RELIAMQ_BROKER": broker.url,
             "RELIAMQ_DURABILITY": min(durabilities, key=DURABILITIES.index),
         }
+        if service in self.releases:
+            environment["PYTHONPATH"] = released.environment(self.releases[service])["PYTHONPATH"]
         if previous is not None:
             environment["RELIAMQ_PREVIOUS_BROKER"] = previous.url
         if self.is_production:
