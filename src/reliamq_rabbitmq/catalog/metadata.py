@@ -49,6 +49,8 @@ MAX_HEARTBEAT_SECONDS = 3
 """A frozen process blocks all others until the broker closes its connection, after two or three heartbeats."""
 ACTIVATION_SECONDS = 0.02
 """After this long without a delivery, another consumer is probably active, or the queue is empty."""
+MAX_MARKERS = 4
+"""A call waits for its turn for this many request timeouts, as long as the broker confirms a marker before each."""
 REWRITE_SECONDS = 60.0
 """A reader rewrites a snapshot of this age, because a queue cannot truncate its Raft log past its oldest message."""
 
@@ -126,7 +128,7 @@ class _Session:
             # If another consumer receives this marker, it leaves a record itself
             await self._publish(b"", wants_reply=True)
 
-        await self._wait_until(lambda: bool(self._tags) or self._reply is not None)
+        await self._wait_for_turn()
         if self._reply is not None:
             return
 
@@ -134,6 +136,16 @@ class _Session:
         while (marker := await self._round_trip(b"")).redelivered:
             pass
         self._marker_tag = marker.tag
+
+    async def _wait_for_turn(self) -> None:
+        """Wait for a delivery or an acceptable reply. A new marker shows that only other consumers are slow."""
+        for markers_left in reversed(range(MAX_MARKERS)):
+            try:
+                return await self._wait_until(lambda: bool(self._tags) or self._reply is not None)
+            except TimeoutError:
+                if not markers_left:
+                    raise
+            await self._publish(b"", wants_reply=True)
 
     async def append(self, entries: Mapping[str, MetadataEntry]) -> bool:
         """Write the next version. Return False if the late write of another process was first."""

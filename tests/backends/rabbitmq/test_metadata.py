@@ -10,6 +10,7 @@ from contextlib import suppress
 import anyio
 import pytest
 
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, MetadataEntry
 from reliamq_rabbitmq.catalog import metadata as module
 from reliamq_rabbitmq.catalog.names import METADATA
@@ -169,6 +170,32 @@ async def test_the_losers_of_a_race_do_not_all_wait_for_a_turn(
     monkeypatch.setattr(module._Session, "compact", compact_once_all_wait)
     assert sum(await asyncio.gather(*(overwrite() for _ in range(writers)))) == 1
     assert len(turns) < writers
+
+
+@pytest.mark.parametrize("is_stuck", [False, True], ids=["slow", "stuck"])
+async def test_a_reader_waits_several_request_timeouts_for_another_process(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch, is_stuck: bool
+) -> None:
+    await write(rabbitmq, "a", b"1")
+    compact = module._Session.compact
+    is_held = anyio.Event()
+
+    async def compact_late(session: module._Session) -> None:
+        if not is_held.is_set():
+            is_held.set()
+            await eventually(lambda: not is_stuck and len(session._requests) >= 3)
+        await compact(session)
+
+    monkeypatch.setattr(module._Session, "compact", compact_late)
+    impatient = backend_for(rabbitmq, f"{rabbitmq.url}?request_timeout_seconds=2")
+
+    async with background_tasks(read_values(rabbitmq)), impatient.metadata() as metadata:
+        await is_held.wait()
+        if is_stuck:
+            with pytest.raises(BrokerUnavailable, match="did not respond in time"):
+                await metadata.read()
+        else:
+            assert (await metadata.read())["a"].value == b"1"
 
 
 async def test_a_frozen_reader_does_not_block_the_others_for_good(rabbitmq: RabbitmqCluster) -> None:
