@@ -69,9 +69,15 @@ class DatabaseMonitor:
         self.record_response()
 
     async def _probe(self, url: str) -> None:
-        from reliamq.database import lasting_faults, open_engine  # it loads SQLAlchemy
+        from sqlalchemy import event  # a worker without a database does not load SQLAlchemy
+
+        from reliamq.database import lasting_faults, open_engine
 
         async with open_engine(url) as engine, asyncio.timeout(PROBE_SECONDS):
+            # The session's setup has run a statement by then, and the dialect needs eight more round trips
+            if engine.dialect.name == "postgresql":
+                event.listen(engine.sync_engine, "connect", lambda *_: self.record_response(), insert=True)
+
             with lasting_faults(engine.url):
                 async with engine.connect() as connection:
                     await connection.exec_driver_sql("SELECT 1")
