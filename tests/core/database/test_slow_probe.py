@@ -18,18 +18,18 @@ async def test_the_first_answer_counts_although_the_probe_needs_many_more_round_
     postgresql_url: str, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monitor = DatabaseMonitor()
+    steps: list[str] = []
     initialize = PGDialect.initialize
-    was_unreachable: list[bool] = []
 
-    def observe_and_initialize(dialect: PGDialect, connection: object) -> None:
-        was_unreachable.append(monitor.is_unreachable)
+    def record_and_initialize(dialect: PGDialect, connection: object) -> None:
+        steps.append("initialization")
         initialize(dialect, connection)
 
-    monkeypatch.setattr(PGDialect, "initialize", observe_and_initialize)
-    monkeypatch.setattr(reachability, "PROBE_AFTER_TICKS", 1)
-    monkeypatch.setattr(reachability, "UNREACHABLE_AFTER_TICKS", 1)
+    monkeypatch.setattr(PGDialect, "initialize", record_and_initialize)
+    monkeypatch.setattr(monitor, "record_response", lambda: steps.append("response"))
+    monkeypatch.setattr(reachability, "PROBE_AFTER_TICKS", 0)
 
     async with monitor.running(with_driver(postgresql_url, driver)):
-        await eventually(lambda: was_unreachable)
+        await eventually(lambda: "initialization" in steps)
 
-    assert was_unreachable == [False]
+    assert steps[0] == "response"
