@@ -141,7 +141,8 @@ class _Session:
         """Wait for a delivery or an acceptable reply. A new marker shows that only other consumers are slow."""
         for markers_left in reversed(range(MAX_MARKERS)):
             try:
-                return await self._wait_until(lambda: bool(self._tags) or self._reply is not None)
+                await self._wait_until(lambda: bool(self._tags) or self._reply is not None)
+                return
             except TimeoutError:
                 if not markers_left:
                     raise
