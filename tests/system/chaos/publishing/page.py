@@ -32,6 +32,7 @@ def render(template):
     slow = {broker: records.load(broker, SLOW_FAULTS) for broker in SLOW_BROKERS}
     takeovers = [name for name in CATALOG if any(_pause(results[broker].get(name)) for broker in BROKERS)]
     cells = [result for column in results.values() for result in column.values()]
+    slow_cells = [result for column in slow.values() for result in column.values()]
 
     return Template(template.read_text()).substitute(
         release_check=release.report(release.read(records.RELEASE_CHECK)),
@@ -48,7 +49,7 @@ def render(template):
         chain_totals=_chain_totals([result for column in chain.values() for result in column.values()]),
         chain_recovery=_chain_matrix(chain),
         slow_servers=_slow_table(slow),
-        slow_commits=_commits([result for column in slow.values() for result in column.values()], None),
+        slow_commits=_wrap(f"Commits: {_commits(slow_cells, None)}."),
         target=TARGET_SECONDS,
         lease=LEASE_SECONDS,
         hold=LONGER_THAN_LEASES,
@@ -95,7 +96,7 @@ def _commits(results, published_in):
     """Of a result without a commit, the history shows only when it was published."""
     unrecorded = f"not recorded; before {published_in}, which precedes release 0.3"
     counts = Counter(f"`{result.commit}`" if result.commit else unrecorded for result in results)
-    return ", ".join(f"{commit} ({count} cells)" for commit, count in counts.items())
+    return ", ".join(f"{commit} ({count} cell{'s' * (count > 1)})" for commit, count in counts.items())
 
 
 def _chain_totals(results):
