@@ -82,7 +82,8 @@ class ChannelPool:
         """Reopen a channel, or the whole connection if it is closed or confirms nothing on any channel."""
         silent = self._channels.get(number)
         if silent is not None and silent.lost is None:
-            if time.monotonic() - silent.owner.confirmed_at < self._settings.request_timeout_seconds:
+            # Half, because other channels can have got their last confirms just after this one
+            if time.monotonic() - silent.owner.confirmed_at < silent.silent_seconds / 2:
                 await close_channel(silent)
             else:
                 avoid_node(silent.owner)

@@ -10,7 +10,8 @@ import pytest
 from reliamq.spi import Ack
 from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.queue_monitor import QueueMonitor
-from tests.backends.rabbitmq.conftest import LEASE, take
+from reliamq_rabbitmq.wire.channel import Channel
+from tests.backends.rabbitmq.conftest import LEASE, message, outcome_of, publishing, settings_for, take
 from tests.backends.rabbitmq.test_sharing import TOPICS, backend, consuming, new_backend, proxy, publish  # noqa: F401
 from tests.support.waiting import eventually
 
@@ -73,6 +74,33 @@ async def test_a_worker_continues_where_it_was_after_the_only_node_was_frozen(ra
 
     assert following.message.id != delivery.message.id
     assert "out of the group" not in caplog.text
+
+
+@pytest.mark.full
+async def test_a_publisher_keeps_its_connection_if_only_one_channel_is_silent(rabbitmq, proxy, topic, monkeypatch):  # noqa: F811
+    on_confirm = Channel._on_confirm_frame
+    silent = []
+
+    async def drop_confirms_of_first_channel(channel, frame):
+        if not silent:
+            silent.append(channel)
+        if channel is not silent[0]:
+            await on_confirm(channel, frame)
+
+    monkeypatch.setattr("reliamq_rabbitmq.wire.channel.SILENT_SECONDS", 6)
+    async with publishing(settings_for(rabbitmq, rabbitmq.proxied_url)) as publisher:
+        assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
+        connections = proxy.accepted
+
+        monkeypatch.setattr(Channel, "_on_confirm_frame", drop_confirms_of_first_channel)
+        delayed = asyncio.create_task(outcome_of(publisher, message(topic, "delayed", "a")))
+        await eventually(lambda: silent)
+        while not delayed.done():
+            assert await outcome_of(publisher, message(topic, "other", "b")) == "confirmed"
+
+        assert await delayed == "confirmed"
+        assert silent[0].is_closed
+        assert proxy.accepted == connections
 
 
 async def test_a_worker_goes_on_at_its_users_channel_limit(rabbitmq, monkeypatch, caplog):
