@@ -301,9 +301,12 @@ def _is_served(response: Msg | Exception) -> bool:
     """Return whether an answer shows that the server is in contact with JetStream."""
     if isinstance(response, Exception):
         return isinstance(response, NotPermitted)
-    if not response.data:
-        return (response.headers or {}).get("Status") != "503"  # no responders
-    return NO_CLUSTER not in response.data[:200]
+    return not has_no_responders(response) and NO_CLUSTER not in response.data[:200]
+
+
+def has_no_responders(response: Msg | Exception) -> bool:
+    """Return whether the server has discarded a request, because it knows of no subscriber."""
+    return not isinstance(response, Exception) and not response.data and (response.headers or {}).get("Status") == "503"
 
 
 def _leader_lease_seconds(info: Mapping[str, Any]) -> float:

@@ -1,5 +1,6 @@
 """JetStream as a `reliamq.logkit.Log`: a stream per topic, a subject per partition, and one stream of notes."""
 
+import asyncio
 import json
 import logging
 import time
@@ -15,7 +16,7 @@ from reliamq.runtime.read_ahead import Account
 from reliamq.runtime.retrying import retry
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
-from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request, has_no_responders
 from reliamq_nats.external import ExternalStream
 from reliamq_nats.notes import MAX_CONCURRENT_GETS, NOTE_PREFIX, get_all, parse_note, scan
 from reliamq_nats.records import Reader, encode_headers, parse_pub_ack
@@ -27,6 +28,8 @@ logger = logging.getLogger("reliamq.nats")
 STREAM_PREFIX = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # takes a topic and a partition
 
+PROPAGATION_SECONDS = 0.25
+"""How long the subscription of a stream's new leader may take to reach the other servers."""
 CREATION_SECONDS = 10.0
 """How long to wait for a stream that another process is creating.
 
@@ -160,7 +163,12 @@ class NatsLog:
         return count
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
-        responses = await self._nats.request_all([_build_write_request(note, self._nats.api) for note in notes])
+        requests = [_build_write_request(note, self._nats.api) for note in notes]
+        responses = await self._nats.request_all(requests)
+        if responses and all(map(has_no_responders, responses)):  # so nothing was stored
+            await asyncio.sleep(PROPAGATION_SECONDS)
+            responses = await self._nats.request_all(requests)
+
         replies = [self._nats.parse_reply(response, *REVISION_CONFLICTS) for response in responses]
         return [reply.get("seq", note.revision) if reply else None for note, reply in zip(notes, replies, strict=True)]
 

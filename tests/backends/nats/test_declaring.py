@@ -10,6 +10,7 @@ from nats.aio.client import Client
 
 from reliamq.backends import open_backend
 from reliamq.spi import GroupSpec, TopicSpec
+from reliamq_nats.notes import NOTE_PREFIX
 from tests.support.servers.cluster import Cluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("nats")]
@@ -33,3 +34,22 @@ async def test_a_process_waits_for_a_stream_that_another_is_creating(
         await storage.declare([TopicSpec("orders", groups=(GroupSpec("ledger"),))])
 
     assert (await backend.list_groups(["orders"]))["orders"].names == {"billing", "ledger"}
+
+
+async def test_a_write_is_repeated_if_the_server_does_not_know_the_new_stream_yet(nats, monkeypatch):
+    backend = open_backend(f"{nats.url}?replicas={len(nats.servers)}")
+    publish = Client.publish
+    writes = []
+
+    async def leave_first_write_without_responders(client, subject, *arguments, **options):
+        if subject.startswith(NOTE_PREFIX):
+            writes.append(subject)
+            subject = "absent" if len(writes) == 1 else subject
+        await publish(client, subject, *arguments, **options)
+
+    monkeypatch.setattr(Client, "publish", leave_first_write_without_responders)
+    async with backend.storage() as storage:
+        await storage.declare([TopicSpec("orders", groups=(GroupSpec("billing"),))])
+
+    assert writes[0] == writes[1]
+    assert (await backend.list_groups(["orders"]))["orders"].names == {"billing"}
