@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import TopicSpec
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import anchor_before
 
-__all__ = ["Declarations", "DeclaredTopic", "TableVersion", "read_table_version"]
+__all__ = ["Declarations", "DeclaredTopic", "TableVersion", "ids_differ", "read_table_version"]
+
+logger = logging.getLogger("reliamq.kafka")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +54,18 @@ class Declarations:
     lost: set[str] = field(default_factory=set)
     needs_refresh: bool = True
 
+    def add_topic(self, topic: DeclaredTopic) -> None:
+        """Remember a declared topic. If it replaces one, report that now, because no later check could notice it."""
+        name = topic.spec.name
+        if name in self.topics and ids_differ(self.topics[name].topic_id, topic.topic_id):
+            self.report_loss(name, "the topic was created again")
+        self.topics[name] = topic
+
+    def report_loss(self, topic: str, evidence: str) -> None:
+        """Report a loss, if this process has declared the topic and does not know of the loss yet."""
+        if topic in self.topics and topic not in self.lost:
+            report_data_loss(logger, f"topic '{topic}'", evidence, since=None)
+
     def add_groups(self, topic: str, groups: Iterable[str]) -> None:
         """Remember that a topic exists and has these groups."""
         self.groups[topic] = self.groups.get(topic, frozenset()).union(groups)
@@ -78,6 +94,11 @@ class Declarations:
 
         declared = self.topics.get(topic)
         return bool(groups) or (declared is not None and declared.spec.foreign is not None)
+
+
+def ids_differ(first: str, second: str) -> bool:
+    """Return whether two ids belong to different topics. Before Kafka 2.8 there is none, and an upgrade assigns one."""
+    return first != second and all(known.strip("0") for known in (first, second))
 
 
 async def read_table_version(admin: Admin) -> TableVersion | None:

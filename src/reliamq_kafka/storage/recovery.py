@@ -9,9 +9,8 @@ from dataclasses import replace
 
 from aiokafka.errors import KafkaError
 
-from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable, ConfigurationError, GroupSpec, NotPermitted, Severity
-from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, read_table_version
+from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, ids_differ, read_table_version
 from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.settings import KafkaSettings
@@ -76,8 +75,7 @@ class Recovery:
         if "Describe" not in access.allowed:  # Kafka does not say whether it exists
             return False
         if access.exists:
-            # Brokers before Kafka 2.8 report no id, and an upgrade assigns one.
-            return access.id != topic_id and all(known.strip("0") for known in (access.id, topic_id))
+            return ids_differ(access.id, topic_id)
         return await self._admin.partitions(topic, timeout=METADATA_DELAY_SECONDS) is None
 
     async def _is_table_lost(self, table: TableVersion | None, access: TopicAccess) -> bool:
@@ -117,10 +115,8 @@ class Recovery:
                 self._note_loss(topic, f"its groups {missing} are no longer declared")
 
     def _note_loss(self, topic: str, evidence: str) -> None:
-        declarations = self._declarations
-        if topic in declarations.topics and topic not in declarations.lost:
-            report_data_loss(logger, f"topic '{topic}'", evidence, since=None)
-        declarations.lost.add(topic)
+        self._declarations.report_loss(topic, evidence)
+        self._declarations.lost.add(topic)
 
     async def _recover(self, topic: DeclaredTopic) -> None:
         name = topic.spec.name

@@ -327,7 +327,7 @@ class KafkaStorage:
         groups |= changed
         committing = self._commit_initial_offsets([groups[name] for name in requested], partitions)
         topic_id, _ = await both(self._groups.topic_id(spec.name), committing)
-        self._declarations.topics[spec.name] = DeclaredTopic(spec, topic_id, len(partitions))
+        self._declarations.add_topic(DeclaredTopic(spec, topic_id, len(partitions)))
         self._declarations.add_groups(spec.name, groups)
         return list(groups.values())
 

@@ -111,6 +111,22 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
         assert any(f"'{topic}'" in text and "reconcile --repair" in text for text in errors)
 
 
+async def test_a_loss_is_reported_if_a_declaration_finds_it_before_the_periodic_check(server, caplog):
+    backend = KafkaBackend(server.url)
+    specs = [TopicSpec("declared-twice", (GroupSpec("g"),), Durability.DEVELOPMENT)]
+
+    async with open_admin(backend.settings) as admin, backend.storage() as storage:
+        await storage.declare(specs)
+        await storage.declare(specs)
+        assert "has lost data" not in caplog.text
+
+        await delete_topic(admin, "declared-twice")
+        await storage.declare(specs)
+        await storage.declare(specs)
+
+    assert caplog.text.count("topic 'declared-twice': the broker has lost data") == 1
+
+
 @pytest.mark.soak
 async def test_a_relay_keeps_the_rows_of_a_wiped_topic_that_it_cannot_declare(
     server: RestorableKafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
