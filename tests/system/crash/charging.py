@@ -116,7 +116,8 @@ class CrashingLeases(SqlLeaseStore):
 
     async def abandon(self, grant: LeaseGrant) -> None:
         self.worker.at(grant.identity.message_id, "before the release")
-        await super().abandon(grant)
+        with anyio.CancelScope(shield=True):  # on a busy machine, the release can outlast the short lease
+            await super().abandon(grant)
         self.worker.at(grant.identity.message_id, "after the release")
 
 
