@@ -15,7 +15,7 @@ from reliamq.logkit import ERA, Extent, Refused
 from reliamq.logkit.history import History, Truncation
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Finding, Foreign, Message, RejectionReason
 from reliamq_nats import audit
-from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request, has_no_responders
 from reliamq_nats.external_codec import decode_message, encode_message
 from reliamq_nats.records import Reader, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
@@ -129,7 +129,7 @@ class ExternalStream:
 
     def _parse_ack(self, response: Msg | Exception) -> int | Exception:
         """Like `parse_pub_ack`, but detect that another subscriber of the subject has replied before the stream."""
-        if isinstance(response, Exception) or (response.headers or {}).get("Status") == "503":
+        if isinstance(response, Exception) or has_no_responders(response):
             return parse_pub_ack(response)
 
         try:
