@@ -51,6 +51,7 @@ class Connection:
         client: The latest client, which may be closed.
         api: The prefix of the subjects of JetStream's API.
         interruptions: Counts the events after which a server may have older data: connects, and broken reads.
+        notes_missing: Whether the stream of notes did not exist at the last check.
     """
 
     def __init__(self, settings: NatsSettings) -> None:
@@ -58,6 +59,7 @@ class Connection:
         self.client = PatchedClient()
         self.api = f"$JS.{settings.domain}.API" if settings.domain else "$JS.API"
         self.interruptions = 0
+        self.notes_missing = False
         self._settings = settings
         self._servers = random.sample(settings.servers, len(settings.servers))
         self._connecting = asyncio.Lock()
@@ -268,15 +270,17 @@ class Connection:
             await self._close_if_isolated(client)
             raise
 
-    async def confirm_notes_leader(self) -> None:
+    async def confirm_notes_leader(self) -> bool:
         """Make sure that the next read of notes reflects every confirmed write, or raise BrokerUnavailable (S8).
 
         A leader that is partitioned from its cluster answers reads for several seconds after it was replaced. This
         sends a request only if an election could have taken place since the last check.
+
+        Returns:
+            Whether the stream exists.
         """
         await self.connected()
-        if time.monotonic() >= self._notes_current_until:
-            await self.stream_info(NOTES_STREAM, NO_STREAM)
+        return time.monotonic() < self._notes_current_until or bool(await self.stream_info(NOTES_STREAM, NO_STREAM))
 
     async def _leader_info(self, client: Client, stream: str, expected: Sequence[int]) -> dict[str, Any]:
         subject = f"{self.api}.STREAM.INFO.{stream}"
@@ -287,7 +291,8 @@ class Connection:
             info = self.parse_reply(response, *expected)
             if (seconds := _leader_lease_seconds(info)) > 0:
                 if stream == NOTES_STREAM:
-                    self._notes_current_until = asked_at + seconds
+                    self.notes_missing = not info
+                    self._notes_current_until = asked_at + seconds if info else 0.0
                 return info
 
         raise BrokerUnavailable(self.url, f"stream {stream} has no leader that reaches a majority of its replicas")

@@ -18,7 +18,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request, has_no_responders
 from reliamq_nats.external import ExternalStream
-from reliamq_nats.notes import MAX_CONCURRENT_GETS, NOTE_PREFIX, get_all, parse_note, scan
+from reliamq_nats.notes import MAX_CONCURRENT_GETS, NOTE_PREFIX, get_all, get_next, scan
 from reliamq_nats.records import Reader, encode_headers, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
 from reliamq_nats.truncation import find_truncation
@@ -135,16 +135,11 @@ class NatsLog:
         if limit and "*" not in pattern:
             return [note for note in await self._note_reads.call(pattern.partition(".")[0], pattern) if note]
 
-        await self._nats.confirm_notes_leader()  # only a leader answers these requests
-        get = partial(
-            self._nats.call, f"STREAM.MSG.GET.{NOTES_STREAM}", NO_STREAM, NO_MESSAGE, next_by_subj=NOTE_PREFIX + pattern
-        )
         found: dict[str, Note] = {}
         revision = 0
-        while len(found) < limit and (reply := await get(seq=revision + 1)):
-            note = parse_note(reply)
+        while len(found) < limit and (note := await get_next(self._nats, pattern, revision)):
             found[note.place] = note
-            revision = reply["message"]["seq"]
+            revision = note.revision or 0
 
         return list(found.values())
 

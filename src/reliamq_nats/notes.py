@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any
 
 from reliamq.logkit import Note
+from reliamq.spi import BrokerUnavailable
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection
 
 NOTE_PREFIX = "reliamq.note."
@@ -16,15 +17,31 @@ MAX_SCAN_PASSES = 4
 """A replaced note moves to the end of the stream, so a scan makes further passes to find it."""
 
 
-def parse_note(reply: Mapping[str, Any]) -> Note:
+def _parse_note(reply: Mapping[str, Any]) -> Note:
     """Return the note in a reply to `STREAM.MSG.GET`."""
     message = reply["message"]
     return Note(message["subject"].removeprefix(NOTE_PREFIX), b64decode(message["data"]), message["seq"])
 
 
 async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) -> Sequence[Note | None]:
-    """Return the note for each `STREAM.MSG.GET` request, or None if there is none."""
-    await nats.confirm_notes_leader()
+    """Return the note for each `STREAM.MSG.GET` request, or None if there is none.
+
+    While another process creates the stream, a cluster drops most reads and some requests for the stream's state.
+    A missing stream is therefore not read, and the first failure after it was missing is retried.
+    """
+    await nats.connected()
+    may_be_new = nats.notes_missing
+    try:
+        return await _get_all(nats, requests)
+    except BrokerUnavailable:
+        if not may_be_new:
+            raise
+        return await _get_all(nats, requests)
+
+
+async def _get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) -> Sequence[Note | None]:
+    if not await nats.confirm_notes_leader():
+        return [None] * len(requests)
 
     subject = f"{nats.api}.STREAM.MSG.GET.{NOTES_STREAM}"
     replies = []
@@ -33,7 +50,13 @@ async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) ->
         responses = await nats.request_all([(subject, json.dumps(request).encode(), None) for request in chunk])
         replies += [nats.parse_reply(response, NO_STREAM, NO_MESSAGE) for response in responses]
 
-    return [parse_note(reply) if reply else None for reply in replies]
+    return [_parse_note(reply) if reply else None for reply in replies]
+
+
+async def get_next(nats: Connection, pattern: str, after: int) -> Note | None:
+    """Return the first matching note after a revision, or None if there is none."""
+    (note,) = await get_all(nats, [_next_note_request(pattern, after + 1)])
+    return note
 
 
 async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
@@ -41,7 +64,7 @@ async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note],
     scanned_to = 0
     page: list[Note] = []
     for _ in range(MAX_SCAN_PASSES):
-        (first,) = await get_all(nats, [_next_note_request(pattern, scanned_to + 1)])
+        first = await get_next(nats, pattern, scanned_to)
         if first is None:
             break
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from typing import Any
 
@@ -53,3 +54,33 @@ async def test_a_write_is_repeated_if_the_server_does_not_know_the_new_stream_ye
 
     assert writes[0] == writes[1]
     assert (await backend.list_groups(["orders"]))["orders"].names == {"billing"}
+
+
+async def test_metadata_can_be_read_while_another_process_creates_its_stream(nats):
+    backend = open_backend(f"{nats.url}?replicas={len(nats.servers)}")
+
+    async def read_until_written(metadata):
+        while not (entries := await metadata.read()):
+            await asyncio.sleep(0.001)
+        return entries
+
+    async with backend.metadata() as reader, backend.metadata() as writer:
+        assert await reader.read() == {}
+        entries, _ = await asyncio.gather(read_until_written(reader), writer.write("plan", b"new", revision=0))
+
+    assert entries["plan"].value == b"new"
+
+
+async def test_a_request_that_is_dropped_during_the_first_election_is_repeated(nats, monkeypatch):
+    backend = open_backend(f"{nats.url}?replicas={len(nats.servers)}")
+    publish = Client.publish
+
+    async def drop_request(client, *arguments, **options):
+        monkeypatch.setattr(Client, "publish", publish)
+
+    async with backend.metadata() as reader, backend.metadata() as writer:
+        assert await reader.read() == {}
+        assert await writer.write("plan", b"new", revision=0)
+        monkeypatch.setattr(Client, "publish", drop_request)
+
+        assert (await reader.read())["plan"].value == b"new"
