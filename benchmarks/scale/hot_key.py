@@ -82,6 +82,10 @@ def measure(broker: str, quick: bool) -> Figures:
     with supervised_run(), database_server() as server:
         cluster = CLUSTERS[broker].shared()  # it ends with the supervised run
         cluster.wait_until_healthy()
+        if broker == "kafka" and not quick:  # otherwise the first version would meet JVMs that are still warming up
+            with direct(cluster, server, TOPICS, VERSIONS[OURS]) as deployment:
+                _take_turn(deployment, OURS, Figures(), MIN_ROUNDS)
+
         for name, version in VERSIONS.items():
             with direct(cluster, server, 3 if quick else TOPICS, version) as deployment:
                 _take_turn(deployment, name, figures, 1 if quick else MIN_ROUNDS)
