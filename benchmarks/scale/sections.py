@@ -112,6 +112,9 @@ def _hot_key(results: Results) -> Iterator[str]:
         The table has the latency of those other orders, from commit to commit, until the burst's last effect. It covers
         {MIN_ROUNDS} bursts after a warm-up. Kafka, RabbitMQ and NATS have three nodes, and Redis has a replica.""")
     yield table(("Broker", "Version", *latencies, "The burst takes, s"), rows)
+    yield paragraph("""
+        RabbitMQ and NATS confirm the messages of a key one by one, so the relay limits each key's share of a batch.
+        Kafka and Redis need no such limit.""")
 
 
 def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:
