@@ -1,7 +1,7 @@
 # `make demo` shows what reliamq does, and `make test` tests it. CONTRIBUTING.md describes all targets.
 
-PYTHON ?= $(shell for p in python3.13 python3.12 python3.11 python3; do \
-	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$p; break; }; done)
+PYTHON ?= $(shell for p in python3.15 python3; do \
+	$$p -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null && { echo $$p; break; }; done)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP_OPTIONS := --quiet --disable-pip-version-check
@@ -67,8 +67,6 @@ system-packages:
 # It uses sys.monitoring, because tracing makes the tests several times slower.
 coverage: export COVERAGE_ROOT = $(CURDIR)
 coverage: install-servers
-	@$(BIN)/python -c 'import sys; sys.monitoring' 2>/dev/null || \
-		{ echo "make coverage needs Python 3.12 or newer: make clean coverage PYTHON=python3.13"; exit 1; }
 	rm -rf build/coverage
 	$(BIN)/coverage run -m $(PYTEST) --tier test
 	$(BIN)/coverage combine --quiet
@@ -77,7 +75,7 @@ coverage: install-servers
 # Pins the dependencies of pyproject.toml. To upgrade them: make constraints UPGRADE=1
 constraints: $(VENV)/bin/python
 	$(BIN)/python -m pip install $(PIP_OPTIONS) $(PINNED) uv
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --extra dev --no-annotate \
+	$(BIN)/uv pip compile --quiet --universal --python-version 3.15 --extra dev --no-annotate \
 		--custom-compile-command "make constraints" $(if $(UPGRADE),--upgrade) --output-file constraints.txt pyproject.toml
 
 # The fault-injection suite, which needs root; see docs/about/fault-injection.md.
@@ -126,14 +124,12 @@ SLOW_PATCH_TESTS := $(addprefix tests/core/database/,test_private_names.py test_
 # Runs the core tests and those of the patches with the newest dependencies that pyproject.toml allows.
 NEWEST := build/newest
 newest: install-servers
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12))' || \
-		{ echo "The newest Django needs Python 3.12 or newer: make newest PYTHON=python3.13"; exit 1; }
 	$(PYTHON) -m venv --clear $(NEWEST)
-	$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade -e '.[dev]' 'django>=6'
+	$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade -e '.[dev]'
 	$(NEWEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) $(PATCH_TESTS)
 	$(NEWEST)/bin/$(PYTEST) --tier full -k 'not pooler' $(SLOW_PATCH_TESTS)
 
-# Runs the core tests and the demo on another Python: make interpreter PYTHON=python3.14t, or WITH=uvloop
+# Runs the core tests and the demo on another Python: make interpreter PYTHON=python3.15t, or WITH=uvloop
 # For free-threaded builds, psycopg has no wheel, and the clients of Kafka and Redis would enable the GIL.
 OTHER := build/interpreter
 FREE_THREADED = $(findstring t,$(shell $(PYTHON) -c 'import sys; print(sys.abiflags)'))
@@ -180,7 +176,7 @@ clean:
 	rm -rf $(VENV) build site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 $(VENV)/bin/python $(BENCH)/bin/python:
-	@test -n "$(PYTHON)" || { echo "reliamq needs Python 3.11 or newer on the PATH"; exit 1; }
+	@test -n "$(PYTHON)" || { echo "reliamq needs Python 3.15 or newer on the PATH"; exit 1; }
 	$(PYTHON) -m venv $(@:/bin/python=)
 
 # uv is five times as fast as pip. pip is the fallback, because it may be configured with an index or a certificate.

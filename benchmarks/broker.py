@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from importlib import import_module
-from typing import ClassVar, Self, TypeAlias
+from typing import ClassVar, Self
 
 import anyio
 
@@ -20,7 +20,7 @@ from reliamq.spi import Message
 NAMES = ("embedded", "kafka", "rabbitmq", "redis", "nats", "postgresql")
 BATCH = 500
 """A bare consumer asks for so many messages at once."""
-BarePublishing: TypeAlias = Callable[[str, Sequence[Message]], AbstractAsyncContextManager[Send]]
+type BarePublishing = Callable[[str, Sequence[Message]], AbstractAsyncContextManager[Send]]
 
 
 class Broker(ABC):
@@ -61,7 +61,7 @@ class Broker(ABC):
         """Give the ``with`` block a function that stores the message with a number as safely as reliamq does."""
 
     @abstractmethod
-    def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         """Yield the bodies of the topic's messages, and acknowledge each batch when the next one is asked for."""
 
     @property

@@ -55,7 +55,7 @@ class Embedded(Broker):
 
         return gathering(store)
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         while rows := self._bare.execute(f'SELECT * FROM "{topic}" ORDER BY seq LIMIT {BATCH}').fetchall():
             yield [row[-1] for row in rows]
             with self._bare:

@@ -75,7 +75,7 @@ class Kafka(Broker):
         async with self.producer() as producer:
             yield send
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         group = {"group_id": f"bare-{uuid.uuid4()}", "enable_auto_commit": False, "auto_offset_reset": "earliest"}
         async with AIOKafkaConsumer(topic, bootstrap_servers=self.addresses, **group) as consumer:
             while True:

@@ -10,18 +10,16 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
 
 import anyio
 
-T = TypeVar("T")
 CALLERS = 256
 FEWEST_ROUNDS, MOST_ROUNDS = 3, 9
 TURN = 5_000
 """Messages: a quarter of a second or so."""
 WARMING = 2_000
 """Messages that are not counted: the first ones on a topic just made take twice as long, whoever sends them."""
-Send: TypeAlias = Callable[[int], Awaitable[object]]
+type Send = Callable[[int], Awaitable[object]]
 """Sends the message with this number and waits until it is confirmed."""
 
 
@@ -114,13 +112,13 @@ def rounds(seconds: float, fewest: int = FEWEST_ROUNDS) -> Iterator[int]:
         yield done
 
 
-def in_turn(contestants: Sequence[T], number: int) -> list[T]:
+def in_turn[T](contestants: Sequence[T], number: int) -> list[T]:
     """Return the order in which the contestants run in a round: another one begins each round."""
     shift = number % len(contestants)
     return [*contestants[shift:], *contestants[:shift]]
 
 
-async def in_own_process(function: Callable[..., T], *arguments: object) -> T:
+async def in_own_process[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function in a new process, which is killed if the caller is cancelled."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), logging.disable) as pool:
         others = set(multiprocessing.active_children())

@@ -65,7 +65,7 @@ class Nats(Broker):
         async with self._jetstream() as streams:
             yield lambda number: streams.publish(topic, ready[number].body, headers=headers[number])
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         async with self._jetstream() as streams:
             config = ConsumerConfig(ack_policy=AckPolicy.ALL)
             consumer = await streams.pull_subscribe(topic, f"bare-{uuid.uuid4()}", topic, config)

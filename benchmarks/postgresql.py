@@ -63,7 +63,7 @@ class Postgresql(Broker):
         async with self.connected() as connection, gathering(store) as send:
             yield send
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         read, done = f'SELECT * FROM "{topic}" WHERE seq > $1 ORDER BY seq LIMIT {BATCH}', 0
         async with self.connected() as connection:
             while rows := await connection.fetch(read, done):

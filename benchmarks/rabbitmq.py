@@ -87,7 +87,7 @@ class Rabbitmq(Broker):
         async with self._channel() as channel:
             yield lambda number: channel.default_exchange.publish(messages[number], topic, mandatory=True)
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         arrived: asyncio.Queue[AbstractIncomingMessage] = asyncio.Queue()
         async with self._channel() as channel:
             await channel.set_qos(2 * BATCH)  # so that the next batch is on its way while one is handled

@@ -75,7 +75,7 @@ class Redis(Broker):
         async with self._storing(topic, ready) as store, gathering(store) as send:
             yield send
 
-    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes]]:
         async with self.client() as client:
             await client.xgroup_create(topic, group := f"bare-{uuid.uuid4()}", id="0")
             while True:

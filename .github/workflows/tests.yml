@@ -19,15 +19,11 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make check docs PYTHON=python
 
   test:
@@ -37,7 +33,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/cache@v4
         with:
           path: ~/.cache/reliamq
@@ -57,7 +53,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make newest PYTHON=python
       - if: failure()
         uses: actions/upload-artifact@v4
@@ -69,7 +65,7 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm # `make system-packages` needs Debian
+      image: python:3.15-bookworm # `make system-packages` needs Debian
       options: --init --shm-size=1g
     timeout-minutes: 90 # the longest part takes up to 50 minutes, after the installation
     strategy:

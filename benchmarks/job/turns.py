@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-from typing import Any, TypeAlias
+from typing import Any
 
 import anyio
 import psycopg
@@ -26,7 +26,7 @@ FORK = multiprocessing.get_context("fork")
 NUMBERS_PER_PRODUCER = 1_000_000
 """Each restart of the producer begins a new range of order numbers."""
 
-Work: TypeAlias = Callable[[LoadGenerator], Awaitable[object]]
+type Work = Callable[[LoadGenerator], Awaitable[object]]
 
 
 class Turn:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Self, TypeAlias
+from typing import Self
 
 from benchmarks.orders import Order
 
@@ -75,7 +75,7 @@ PHASES = {
 }
 """The attribute of `Load` that has the size of each phase."""
 
-PlaceOrder: TypeAlias = Callable[[Order], Awaitable[None]]
+type PlaceOrder = Callable[[Order], Awaitable[None]]
 """Commits an order together with its message."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -28,8 +28,6 @@ with requires_extra("starlette"):
 
 __all__ = ["attach", "transactional"]
 
-_AsyncSessionT = TypeVar("_AsyncSessionT", bound=AsyncSession)
-_SessionT = TypeVar("_SessionT", bound=Session)
 Endpoint = Callable[[Request, Any], Awaitable[Response] | Response]
 _Wrapped = Callable[[Request], Awaitable[Response]]
 
@@ -65,9 +63,11 @@ def attach(
 
 
 @overload
-def transactional(endpoint: Callable[[Request, _AsyncSessionT], Awaitable[Response]]) -> _Wrapped: ...
+def transactional[AsyncSessionT: AsyncSession](
+    endpoint: Callable[[Request, AsyncSessionT], Awaitable[Response]],
+) -> _Wrapped: ...
 @overload
-def transactional(endpoint: Callable[[Request, _SessionT], Response]) -> _Wrapped: ...
+def transactional[SessionT: Session](endpoint: Callable[[Request, SessionT], Response]) -> _Wrapped: ...
 @overload
 def transactional(*, connection: type) -> Callable[[Callable[[Request, Any], Any]], _Wrapped]: ...
 def transactional(endpoint: Endpoint | None = None, *, connection: type | None = None) -> Callable[..., Any]:

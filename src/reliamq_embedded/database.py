@@ -10,7 +10,6 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Set as AbstractSet
 from contextlib import AbstractContextManager, asynccontextmanager
-from typing import TypeVar
 
 import anyio
 
@@ -22,7 +21,6 @@ from reliamq_embedded.worker import Job, Worker
 
 __all__ = ["Database", "database_at"]
 
-T = TypeVar("T")
 
 _mutex = threading.Lock()
 _databases: weakref.WeakValueDictionary[object, Database] = weakref.WeakValueDictionary()
@@ -87,11 +85,11 @@ class Database:
         worker.stop(closed)
         await asyncio.wait((closed.future,), timeout=self.location.settings.patience_seconds)
 
-    async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def read[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run a read-only function outside a transaction, and return its result. Raises the same errors as `write`."""
         return await self._run(Job(function), None)
 
-    async def write(
+    async def write[T](
         self,
         function: Callable[[sqlite3.Connection], T],
         *,
@@ -120,7 +118,7 @@ class Database:
         if self._worker is not None:
             self._worker.submit(Job(function, writes=True, wakes=wakes))
 
-    async def _run(self, job: Job[T], deadline: float | None) -> T:
+    async def _run[T](self, job: Job[T], deadline: float | None) -> T:
         url = self.location.url
         worker = self._opened_worker()
         worker.submit(job)

@@ -126,7 +126,7 @@ class EmbeddedDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         after = 0  # a replaced dead letter keeps its number
         while page := await self._read(topic=topic, group=group, id=None, after=after, limit=PAGE):

@@ -139,7 +139,7 @@ class EmbeddedSubscription:
 
         try:
             claimed = await self._run_claim(job)
-        except (anyio.get_cancelled_exc_class(), BrokerUnavailable):
+        except anyio.get_cancelled_exc_class(), BrokerUnavailable:
             # The claim may still commit, but its deliveries will never be returned, so release them right after it.
             # Otherwise this consumer would appear to own them, and receive later messages of their keys first (C3).
             self._database.write_later(

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence, Set as AbstractSet
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from reliamq.runtime import tracers
 from reliamq_embedded.claims import Member, find_idle
@@ -26,7 +26,6 @@ from reliamq_embedded.settings import Location
 
 __all__ = ["Job", "Worker"]
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 # How often to poll for commits of other processes, which takes no lock. Polling slows down when they are idle.
@@ -40,7 +39,7 @@ _IDLE_SWEEP_SECONDS = 5.0
 
 
 @dataclass(slots=True, eq=False)
-class Job(Generic[T]):
+class Job[T]:
     """A function to run on the database connection, in a transaction if it writes.
 
     Attributes:
@@ -249,7 +248,7 @@ class Worker:
     def _find_idle_groups(self) -> set[tuple[int, str, str]]:
         try:
             return find_idle(self._file.connection()) if self._file.is_open else set()
-        except (sqlite3.Error, ValueError):
+        except sqlite3.Error, ValueError:
             return set()  # the consumers that wake up will hit the error and report it
 
 

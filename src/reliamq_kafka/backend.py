@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
@@ -41,7 +40,6 @@ from reliamq_kafka.wire.client_log import limit_client_log
 
 __all__ = ["CAPABILITIES", "KafkaBackend"]
 
-T = TypeVar("T")
 CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True, prepares_foreign=True)
 
 
@@ -125,6 +123,6 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         return open_metadata(self.settings, self._interrupted_metadata)
 
     @asynccontextmanager
-    async def _with_recovery(self, opening: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+    async def _with_recovery[T](self, opening: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
         async with self._recovery.use(), opening as opened:
             yield opened

@@ -128,7 +128,7 @@ class KafkaStatus:
         try:
             for log in await self._admin.logs_in(partitions):
                 logs[log.topic].append(log)
-        except (KafkaError, OSError):  # a leader may have changed; these requests look it up, or raise the error
+        except KafkaError, OSError:  # a leader may have changed; these requests look it up, or raise the error
             return dict(zip(partitions, await map_concurrently(self._admin.logs, partitions), strict=True))
         return logs
 

@@ -135,7 +135,7 @@ class ExternalStream:
         try:
             if json.loads(response.data)["stream"] == self._name:
                 return parse_pub_ack(response)
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return self._unexpected_reply(response)
 
         return self._unexpected_reply(response)

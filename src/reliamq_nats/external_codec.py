@@ -34,7 +34,7 @@ def decode_message(topic: str, stored: Msg, *, plain: bool) -> Message:
 
     try:
         return raw if plain or structured_content_type(headers) else _parse_event(raw)
-    except (KeyError, ValueError):  # it may be a structured event; otherwise its dead letter says what is wrong
+    except KeyError, ValueError:  # it may be a structured event; otherwise its dead letter says what is wrong
         return raw
 
 

@@ -143,7 +143,7 @@ class NatsLog:
 
         return list(found.values())
 
-    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note]]:
         return scan(self._nats, pattern)
 
     async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:

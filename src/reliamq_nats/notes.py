@@ -59,7 +59,7 @@ async def get_next(nats: Connection, pattern: str, after: int) -> Note | None:
     return note
 
 
-async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note]]:
     """Yield the matching notes. A request finds only the next note, so several ranges are read concurrently."""
     scanned_to = 0
     page: list[Note] = []

@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator, Awaitable, Hashable, Mapping, Sequence
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import asyncpg
 
@@ -26,8 +26,6 @@ PERIODIC_NOTES = ("group.", "checkpoint.", "metadata.")
 """The prefixes of the notes that even an idle process replaces."""
 MESSAGE_NOTES = ("retry.", "dead.")
 """The prefixes of the notes that hold a whole message."""
-
-T = TypeVar("T")
 
 
 class PostgresqlLog:
@@ -110,7 +108,7 @@ class PostgresqlLog:
         results = await _unless_missing(self._queries.combined(statements.NOTES, [request], _kind_of(pattern)), ())
         return [Note(*row) for rows in results for row in sorted(rows, key=itemgetter(2))]
 
-    async def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+    async def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note]]:
         arguments = _pattern_arguments(pattern)
         after = ""
         while rows := await _unless_missing(self._queries.run(statements.NOTES_AFTER, *arguments, after, PAGE), []):
@@ -157,7 +155,7 @@ class PostgresqlLog:
         await self._pool.aclose()
 
 
-async def _unless_missing(query: Awaitable[T], empty: T) -> T:
+async def _unless_missing[T](query: Awaitable[T], empty: T) -> T:
     """Return the result of a query, or `empty` if the tables do not exist yet."""
     try:
         return await query

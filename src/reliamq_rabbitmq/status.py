@@ -177,7 +177,7 @@ class RabbitmqStatus:
                 lookups = [Exchange.Declare(exchange=marker, passive=True) for marker in markers]
                 await await_replies(channel, lookups, self._settings.request_timeout_seconds)
                 stats = await self._read_queues(channel, list(chain.from_iterable(queues.values())))
-        except (ChannelNotFoundEntity, ChannelAccessRefused):  # `_read_group` handles these
+        except ChannelNotFoundEntity, ChannelAccessRefused:  # `_read_group` handles these
             return {}
         return {key: GroupStats(*key, [stats[queue] for queue in queues[key]]) for key in queues}
 

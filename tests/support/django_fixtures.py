@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from _pytest.mark.structures import ParameterSet
 
-from tests.integrations.django_project.environments import newest_python
+from tests.integrations.django_project.environments import oldest_python
 from tests.integrations.django_project.project import Project
 from tests.support.databases import database_url
 
@@ -17,7 +17,7 @@ DRIVERS = {"sqlite": "sqlite", "postgresql": "psycopg", "mysql": "aiomysql"}
 
 
 def matrix(*default: str, full: Collection[str] = ()) -> pytest.MarkDecorator:
-    """Run a test with the installed and the newest Django, on each database.
+    """Run a test with the installed and the oldest Django, on each database.
 
     Args:
         default: The combinations for `make test`, such as "installed-sqlite".
@@ -30,7 +30,7 @@ def matrix(*default: str, full: Collection[str] = ()) -> pytest.MarkDecorator:
             marks.append(pytest.mark.full if name in full else pytest.mark.soak)
         return pytest.param(name, marks=marks)
 
-    parameters = [parameter(f"{django}-{database}") for django in ("installed", "newest") for database in DRIVERS]
+    parameters = [parameter(f"{django}-{database}") for django in ("installed", "oldest") for database in DRIVERS]
     return pytest.mark.parametrize("project", parameters, indirect=True)
 
 
@@ -38,5 +38,5 @@ def matrix(*default: str, full: Collection[str] = ()) -> pytest.MarkDecorator:
 def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
     """A project with an empty database. The default is the installed Django, on SQLite."""
     django, database = getattr(request, "param", "installed-sqlite").split("-")
-    python = newest_python() if django == "newest" else Path(sys.executable)
+    python = oldest_python() if django == "oldest" else Path(sys.executable)
     return Project(tmp_path / "project", python, database_url(request, DRIVERS[database], tmp_path))

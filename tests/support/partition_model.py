@@ -11,13 +11,12 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Hashable
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi import Delivery
 
 LEASE = 10.0
-Content = TypeVar("Content")
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +152,7 @@ class Model(dict[Hashable, MessageState]):
             self.store()
 
 
-class PartitionModel(ABC, Generic[Content]):
+class PartitionModel[Content](ABC):
     """Applies the same events to the window of a partition and to the model, which must always agree.
 
     Attributes:

@@ -200,7 +200,7 @@ class _WorkerThreads:
         self._patch.setattr(aiosqlite.core, "SimpleQueue", CallQueue)
 
     def _track_executor_shutdown(self) -> None:
-        """From Python 3.12, a closing event loop waits for its threads with a timeout."""
+        """A closing event loop waits for its threads with a timeout."""
         shut_down = asyncio.BaseEventLoop.shutdown_default_executor
 
         async def tracked(*arguments):

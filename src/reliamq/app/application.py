@@ -16,7 +16,7 @@ from contextlib import (
 )
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import anyio
 
@@ -77,9 +77,6 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 
 __all__ = ["Reliamq", "status_reader"]
 
-C = TypeVar("C")
-HookT = TypeVar("HookT", bound=Callable[[Any], object])
-
 
 class Reliamq(Lifecycle):
     """An application, which connects topics and handlers to a broker and a database.
@@ -137,7 +134,7 @@ class Reliamq(Lifecycle):
         self._require_closed()
         self._features.add(extension)
 
-    def on_connect(self, function: HookT) -> HookT:
+    def on_connect[HookT: Callable[[Any], object]](self, function: HookT) -> HookT:
         """Call the decorated function with each new database connection for handlers and for `transaction`.
 
         The type of its parameter selects the connections. An `async def` takes `asyncpg.Connection` or
@@ -222,7 +219,7 @@ class Reliamq(Lifecycle):
     @overload
     def transaction(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[AsyncSession]: ...
     @overload
-    def transaction(self, connection: type[C], *, tenant: str | None = None) -> AbstractAsyncContextManager[C]: ...
+    def transaction[C](self, connection: type[C], *, tenant: str | None = None) -> AbstractAsyncContextManager[C]: ...
     def transaction(
         self, connection: type | None = None, *, tenant: str | None = None
     ) -> AbstractAsyncContextManager[Any]:

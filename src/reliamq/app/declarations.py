@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Never, ParamSpec, TypeAlias, TypeVar, Unpack, overload
+from typing import Any, Never, Unpack, overload
 from zoneinfo import ZoneInfo
 
 from reliamq.app.features import Features
@@ -27,18 +27,12 @@ from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.options import ClaimCheckOption, EncryptionOption, SerializerOption
 from reliamq.topics.serializer import Serializer
-from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
+from reliamq.topics.typed import Key, TopicOptions
 
 __all__ = ["Declarations"]
 
-M = TypeVar("M")
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-HookT = TypeVar("HookT", bound=Callable[[DeadLetterRecord], object])
-RedactT = TypeVar("RedactT", bound=Callable[[str], str])
-Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
-Provided: TypeAlias = T | Entered[T] | Callable[..., T | Awaitable[T] | Entered[T]]
+type Entered[T] = AbstractAsyncContextManager[T] | AbstractContextManager[T]
+type Provided[T] = T | Entered[T] | Callable[..., T | Awaitable[T] | Entered[T]]
 
 
 class Declarations(ABC):
@@ -75,23 +69,53 @@ class Declarations(ABC):
         return list(self._registry.providers)
 
     # The overloads are for type checkers; see reliamq.topics.typed
-    # fmt: off
     @overload
-    def topic(self, name: str, a: type[A], b: type[B], /, *,
-              key: Key[A | B] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B]: ...
+    def topic[A, B](
+        self, name: str, a: type[A], b: type[B], /, *, key: Key[A | B] | None = None, **rest: Unpack[TopicOptions]
+    ) -> Topic[A | B]: ...
     @overload
-    def topic(self, name: str, a: type[A], b: type[B], c: type[C], /, *,
-              key: Key[A | B | C] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C]: ...
+    def topic[A, B, C](
+        self,
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        /,
+        *,
+        key: Key[A | B | C] | None = None,
+        **rest: Unpack[TopicOptions],
+    ) -> Topic[A | B | C]: ...
     @overload
-    def topic(self, name: str, a: type[A], b: type[B], c: type[C], d: type[D], /, *,
-              key: Key[A | B | C | D] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C | D]: ...
+    def topic[A, B, C, D](
+        self,
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        d: type[D],
+        /,
+        *,
+        key: Key[A | B | C | D] | None = None,
+        **rest: Unpack[TopicOptions],
+    ) -> Topic[A | B | C | D]: ...
     @overload
-    def topic(self, name: str, a: type[A], b: type[B], c: type[C], d: type[D], e: type[E], /, *,
-              key: Key[A | B | C | D | E] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C | D | E]: ...
+    def topic[A, B, C, D, E](
+        self,
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        d: type[D],
+        e: type[E],
+        /,
+        *,
+        key: Key[A | B | C | D | E] | None = None,
+        **rest: Unpack[TopicOptions],
+    ) -> Topic[A | B | C | D | E]: ...
     @overload
-    def topic(self, name: str, *models: type[M],
-              key: Key[M] | None = None, **rest: Unpack[TopicOptions]) -> Topic[M]: ...
-    # fmt: on
+    def topic[M](
+        self, name: str, *models: type[M], key: Key[M] | None = None, **rest: Unpack[TopicOptions]
+    ) -> Topic[M]: ...
 
     def topic(
         self,
@@ -158,7 +182,7 @@ class Declarations(ABC):
         router._register_with(self)
 
     @explaining_missing_effects
-    def handler(
+    def handler[**P, R](
         self,
         topic: Topic[Any],
         *,
@@ -227,7 +251,7 @@ class Declarations(ABC):
 
         return register
 
-    def every(
+    def every[**P, R](
         self,
         expression: str,
         *,
@@ -279,7 +303,7 @@ class Declarations(ABC):
 
         return register
 
-    def provide(self, kind: type[T] | type[Never], value: Provided[T], *, replace: bool = False) -> None:  # noqa: PYI055
+    def provide[T](self, kind: type[T] | type[Never], value: Provided[T], *, replace: bool = False) -> None:  # noqa: PYI055
         """Inject a value into every handler parameter of a type. Call this before you register such handlers.
 
         A function or class with required parameters builds the value for each attempt, inside the handler's transaction
@@ -311,7 +335,7 @@ class Declarations(ABC):
         self._registry.add_middleware(middleware)
         return middleware
 
-    def on_dead_letter(self, function: HookT) -> HookT:
+    def on_dead_letter[HookT: Callable[[DeadLetterRecord], object]](self, function: HookT) -> HookT:
         """Call the decorated function with the `DeadLetterRecord` of each message that a worker dead-letters.
 
         The call is made after the dead letter is stored and before the message is acknowledged. If the worker dies in
@@ -331,7 +355,7 @@ class Declarations(ABC):
         self._registry.dead_letter_hooks.append(hook)
         return function
 
-    def redact_errors(self, function: RedactT) -> RedactT:
+    def redact_errors[RedactT: Callable[[str], str]](self, function: RedactT) -> RedactT:
         """Pass error text through the decorated function before it is stored, and store the result instead.
 
         This covers the reason and the traceback of a dead letter, the reason of a retry, and the error of an outbox

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 __all__ = ["explaining_missing_effects"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
+def explaining_missing_effects[**P, R](method: Callable[P, R]) -> Callable[P, R]:
     """Raise a TypeError that lists the choices if `effects` is missing. Type checkers still require it."""
 
     @wraps(method)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 from zoneinfo import ZoneInfo
 
 from reliamq.app.options import explaining_missing_effects
@@ -17,8 +17,6 @@ from reliamq.topics import Topic
 
 __all__ = ["Router"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Decorator = Callable[[Callable[..., Any]], object]
 
 
@@ -49,7 +47,7 @@ class Router:
         self._is_included = False
 
     @explaining_missing_effects
-    def handler(
+    def handler[**P, R](
         self,
         topic: Topic[Any],
         *,
@@ -90,7 +88,7 @@ class Router:
             )
         )
 
-    def every(
+    def every[**P, R](
         self,
         expression: str,
         *,
@@ -140,7 +138,9 @@ class Router:
         for register in self._registrations:
             register(app)
 
-    def _defer(self, decorator_of: Callable[[Application], Decorator]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    def _defer[**P, R](
+        self, decorator_of: Callable[[Application], Decorator]
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Return a decorator that records its function, for the decorator of an application."""
 
         def record(function: Callable[P, R]) -> Callable[P, R]:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from reliamq.app.entry_point import EntryPoint, Role, StartupStopped
 from reliamq.app.relay import RelayRunner
@@ -28,11 +28,9 @@ __all__ = ["STEPS", "Step", "run_steps"]
 
 logger = logging.getLogger("reliamq.app")
 
-E = TypeVar("E", bound=EntryPoint)
-
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[E]):
+class Step[E: EntryPoint]:
     """One step of the startup.
 
     Attributes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
@@ -13,7 +13,7 @@ from reliamq.topics.models.classes import core_schema_of
 
 __all__ = ["generate_schemas"]
 
-Model: TypeAlias = type
+type Model = type
 
 
 class _AsyncApiSchemaGenerator(GenerateJsonSchema):

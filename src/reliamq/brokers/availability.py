@@ -9,7 +9,6 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import TypeVar
 
 import anyio
 
@@ -20,10 +19,9 @@ from reliamq.spi import Backend
 __all__ = ["open_when_available", "retry_until_available"]
 
 logger = logging.getLogger("reliamq.app")
-T = TypeVar("T")
 
 
-async def retry_until_available(
+async def retry_until_available[T](
     backend: Backend,
     operation: Callable[[], Awaitable[T]],
     *,
@@ -52,7 +50,7 @@ async def retry_until_available(
 
 
 @asynccontextmanager
-async def open_when_available(
+async def open_when_available[T](
     backend: Backend, connect: Callable[[], AbstractAsyncContextManager[T]], *, stop: anyio.Event
 ) -> AsyncIterator[T]:
     """Enter the context manager from `connect` as soon as the broker is available. Each attempt gets a new one."""

@@ -7,7 +7,7 @@ import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import anyio
 
@@ -19,13 +19,12 @@ from reliamq.spi import Backend, BrokerUnavailable
 __all__ = ["BackgroundConnection", "closing_all", "wait_for_first_attempts"]
 
 logger = logging.getLogger("reliamq.app")
-T = TypeVar("T")
 
 PERMANENT_ERROR_DELAY_SECONDS = 10.0
 """The retry delay after an error that an operator must fix. It is long because each audit loads the broker."""
 
 
-class BackgroundConnection(Generic[T]):
+class BackgroundConnection[T]:
     """Retries opening a client until that succeeds, and keeps it open until `close`.
 
     Args:

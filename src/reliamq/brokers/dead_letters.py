@@ -57,7 +57,7 @@ class _RoutingDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         broker_by_topic = self._broker_by_topic(topic)
         brokers = dict.fromkeys(broker_by_topic.values())
         for broker in brokers:

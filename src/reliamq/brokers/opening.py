@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -24,7 +24,6 @@ from reliamq.topics import Topic
 
 __all__ = ["BrokerConnections"]
 
-T = TypeVar("T")
 
 POLL_SECONDS = 0.1
 MIN_FIRST_ATTEMPT_SECONDS = 5.0
@@ -142,7 +141,7 @@ class BrokerConnections:
                 await stop.wait()
         return not self.is_pending
 
-    async def _connect(
+    async def _connect[T](
         self,
         connections: Sequence[BackgroundConnection[T]],
         policy: Policy,
@@ -165,6 +164,6 @@ class BrokerConnections:
             self._stack.push_async_exit(stack.pop_all())
         return [defer(connection) for connection in connections]
 
-    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         max_wait = self._settings.start_deadline.total_seconds()
         return await retry_until_available(self.backend, operation, max_wait=max_wait)

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from reliamq.brokers.connection import BackgroundConnection
 from reliamq.settings import Settings
@@ -17,7 +17,6 @@ from reliamq.topics import Topic
 
 __all__ = ["Broker", "DurabilityCheck", "Routes", "check_broker_names", "describe_unknown_topic"]
 
-T = TypeVar("T")
 
 RETURN_TOPIC_PREFIX = return_topic("")
 
@@ -60,11 +59,11 @@ class Broker:
     def __str__(self) -> str:
         return f"broker '{self.name}'" if self.name else "the broker"
 
-    def connection(self, connect: Callable[[], AbstractAsyncContextManager[T]]) -> BackgroundConnection[T]:
+    def connection[T](self, connect: Callable[[], AbstractAsyncContextManager[T]]) -> BackgroundConnection[T]:
         """Return a connection that opens as soon as this broker is available."""
         return BackgroundConnection(str(self), self.backend, connect)
 
-    def audited_connection(self, connect: Callable[[], AbstractAsyncContextManager[T]]) -> BackgroundConnection[T]:
+    def audited_connection[T](self, connect: Callable[[], AbstractAsyncContextManager[T]]) -> BackgroundConnection[T]:
         """Return a connection that opens as soon as this broker is available and has passed its audit."""
 
         @asynccontextmanager

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import Message, Outcome
 
 __all__ = ["send_in_parts"]
 
-Destination = TypeVar("Destination", bound=Hashable)
 
-
-async def send_in_parts(
+async def send_in_parts[Destination: Hashable](
     batch: Sequence[Message],
     destinations: Mapping[str, Destination],
     send: Callable[[Destination, Sequence[Message]], Awaitable[Sequence[Outcome]]],
@@ -29,6 +26,6 @@ async def send_in_parts(
     for message in batch:
         parts.setdefault(destinations[message.topic], []).append(message)
 
-    results = await gather_all(map(send, parts, parts.values()))
+    results = await gather_all(map(send, parts, parts.values(), strict=True))
     outcomes = dict(zip(parts, map(iter, results), strict=True))
     return [next(outcomes[destinations[message.topic]]) for message in batch]

@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import unquote, urlsplit
 
 from reliamq.claim_check.clients import Client, LocalStore, bucket_client, describe_failure, http_status
@@ -25,7 +24,6 @@ from reliamq.spi import ConfigurationError, NotPermitted, StoreUnavailable
 __all__ = ["Bucket", "Directory", "InvalidObject", "ObjectStore", "create_store", "open_store"]
 
 logger = logging.getLogger("reliamq.claim_check")
-T = TypeVar("T")
 
 CHECK_SECONDS = 5.0
 EMPTY_PREFIX = "@check"
@@ -93,13 +91,13 @@ class ObjectStore(ABC):
             raise InvalidObject(f"object {self.url}/{name} has {found} bytes, but the published body had {size}")
         return (await response.bytes_async()).to_bytes()
 
-    async def _call(self, operation: Awaitable[T], seconds: float | None = None) -> T:
+    async def _call[T](self, operation: Awaitable[T], seconds: float | None = None) -> T:
         """Await an operation within a time limit, and translate its errors."""
         seconds = seconds or self._settings.timeout.total_seconds()
         try:
             async with asyncio.timeout(seconds):
                 return await operation
-        except (InvalidObject, ConfigurationError):
+        except InvalidObject, ConfigurationError:
             raise
         except TimeoutError:
             problem = f"the object store did not finish the request within {seconds:g} s"

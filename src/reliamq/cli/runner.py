@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from types import FrameType
-from typing import TypeVar
 
 import anyio
 from anyio.abc import TaskStatus
@@ -32,13 +31,12 @@ from reliamq.runtime.tasks import finish_unless_stopped
 __all__ = ["Work", "report_periodically", "run_async", "serve"]
 
 logger = logging.getLogger("reliamq.cli")
-T = TypeVar("T")
 Work = Callable[[anyio.Event], Awaitable[None]]
 
 REPORT_INTERVAL_SECONDS = 10.0
 
 
-def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_ERROR, uvloop: bool = False) -> T:
+def run_async[T](function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_ERROR, uvloop: bool = False) -> T:
     """Run an async function and return its result. On a known error, print one line and exit.
 
     Args:
@@ -69,7 +67,7 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_E
         fail(reason, EXIT_ERROR if describe_transient_error(error) is None else unavailable)
 
 
-async def _record_interrupt(function: Callable[[], Awaitable[T]], interrupted: threading.Event) -> T:
+async def _record_interrupt[T](function: Callable[[], Awaitable[T]], interrupted: threading.Event) -> T:
     """Await a function, and set the event if asyncio's handler receives SIGINT meanwhile."""
     handler = signal.getsignal(signal.SIGINT)
     if not callable(handler) or threading.current_thread() is not threading.main_thread():

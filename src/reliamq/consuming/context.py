@@ -5,15 +5,13 @@ from __future__ import annotations
 import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 __all__ = ["run_in_context"]
 
-T = TypeVar("T")
-
 
 @types.coroutine
-def run_in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def run_in_context[T](context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await a coroutine in the current task, with `context` as its current context.
 
     A task per attempt would isolate context variables too, but costs extra iterations of the event loop for each

@@ -128,7 +128,7 @@ class HookRunner:
 
         try:
             await (hook.call(record=record) if hook.is_async else self._call_in_thread(hook, record))
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:  # includes sys.exit(), and a CancelledError that a client library has raised
             return error

@@ -71,9 +71,7 @@ class DeadLetterDesk:
         """Return up to `limit` dead letters, oldest first, optionally only those of one topic or group."""
         return await _read_retries().run(partial(self._dead_letters.find, topic=topic, group=group, limit=limit))
 
-    def scan(
-        self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    def scan(self, *, topic: str | None = None, group: str | None = None) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield all dead letters in pages, in any order, optionally only those of one topic or group.
 
         A dead letter that exists throughout the scan is yielded, and one that was removed before the scan is not. An
@@ -181,7 +179,7 @@ def _read_retries() -> LimitedRetries:
 
 async def _scan_with_retries(
     store: DeadLetters, topic: str | None, group: str | None
-) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
     """Scan a store. After a failed request, start again and skip the dead letters that were already yielded."""
     retries = _read_retries()
     yielded: set[int] = set()

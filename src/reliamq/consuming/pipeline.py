@@ -249,7 +249,7 @@ class Pipeline:
             return self._on_postponed(delivery, postponed)
         except Exception as error:
             return self.on_error(delivery, error, limit)
-        except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+        except asyncio.CancelledError, KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:  # sys.exit() in a handler must not end the process and its other attempts
             return self.on_error(delivery, RuntimeError(f"the handler raised {describe(error)}"), limit)
@@ -316,9 +316,9 @@ class Pipeline:
                 limit.enter()
 
             await self._run_wrapped(invoker, None, run, batch[0].delivery, limit)
-        except (Postponed, NotDeployed):  # the delay is then decided for each message separately
+        except Postponed, NotDeployed:  # the delay is then decided for each message separately
             return False
-        except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+        except asyncio.CancelledError, KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:  # includes sys.exit(), as for a single message
             self._log.write_batch(self._group, len(batch), error)

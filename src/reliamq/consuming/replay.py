@@ -92,7 +92,7 @@ class Replay:
         message = _message_to_replay(record, group)
         try:
             await self._publish(with_replay_header(message, group))
-        except (TooLarge, InvalidMessage):  # a message at the size limit must still be replayable
+        except TooLarge, InvalidMessage:  # a message at the size limit must still be replayable
             await self._publish(message)
             logger.warning(NO_ROOM, message.id, group)
 

@@ -11,7 +11,6 @@ import logging
 import time
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
@@ -39,7 +38,6 @@ from reliamq.spi import (
 
 __all__ = ["Settler", "is_requeued"]
 
-T = TypeVar("T")
 
 logger = logging.getLogger("reliamq.consuming")
 DEAD_LETTER_TIMEOUT_SECONDS = 10.0
@@ -182,7 +180,7 @@ class Settler:
                 self.add(Release(dead.delivery))
 
 
-class _Buffer(Generic[T]):
+class _Buffer[T]:
     """Collects items for the next batch while the current batch is being sent."""
 
     def __init__(self) -> None:

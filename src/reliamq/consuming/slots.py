@@ -10,15 +10,11 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
-from typing import TypeVar, TypeVarTuple
 
 from reliamq.consuming.time_limit import TimeLimit
 from reliamq.runtime.fair_limiter import FairLimiter, Slot
 
 __all__ = ["Slots"]
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +31,7 @@ class Slots:
     key: Hashable
     record_wait: Callable[[float], None]
 
-    async def run(self, limit: TimeLimit, function: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> T:
+    async def run[*Ts, T](self, limit: TimeLimit, function: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> T:
         """Await a function in a slot. If the attempt is withdrawn while it waits, it ends as a cancelled one."""
         if (limiter := self.find_limiter()) is None:
             return await function(*arguments)

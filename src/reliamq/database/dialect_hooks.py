@@ -12,19 +12,18 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Literal, TypeAlias, TypeVar, cast
+from typing import Any, Literal, cast
 
 from sqlalchemy import Dialect, Pool
 
 __all__ = ["CommitHooks", "commit_hooks", "copy_for_savepoints", "rollback_hooks", "wrap_method"]
 
-SingleOwnerMethod: TypeAlias = Literal[
+type SingleOwnerMethod = Literal[
     "do_ping",  # safeguards/pinging.py
     "do_rollback_to_savepoint",  # inserts/direct.py
     "_set_connection_characteristics",  # sqlalchemy_internals.py
     "connect",  # of a pool; elastic_pool.py
 ]
-H = TypeVar("H", "CommitHooks", "RollbackHooks")
 
 _lock = threading.Lock()
 
@@ -111,7 +110,7 @@ def _with_unique_name(method: Callable[[Any, str], None]) -> Callable[[Any, str]
     return lambda connection, name: method(connection, f"{name}_{id(connection):x}")
 
 
-def _install(dialect: Dialect, name: str, hooks_class: type[H]) -> H:
+def _install[H: ("CommitHooks", "RollbackHooks")](dialect: Dialect, name: str, hooks_class: type[H]) -> H:
     with _lock:
         method = getattr(dialect, name)
         hooks = method if isinstance(method, hooks_class) else hooks_class(method)

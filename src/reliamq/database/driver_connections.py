@@ -110,7 +110,7 @@ def _ask_server(connection: Connection) -> None:
 def _would_autocommit(connection: Any) -> bool:
     drivers = drivers_of(connection)
     if drivers & {"sqlite3", "aiosqlite"}:
-        autocommit = connection.isolation_level is None or getattr(connection, "autocommit", False) is True  # 3.12
+        autocommit = connection.isolation_level is None or getattr(connection, "autocommit", False) is True
         return autocommit and not connection.in_transaction
     if drivers & {"psycopg", "psycopg2"}:
         return bool(connection.autocommit and connection.info.transaction_status == 0)

@@ -9,8 +9,7 @@ from reliamq.database.schema.tables import MYSQL
 
 __all__ = ["split_statements"]
 
-# An unterminated quote or comment takes the rest of the text, which keeps the scan linear. The patterns use atomic
-# groups, because possessive quantifiers are unreliable on Python 3.11.2.
+# An unterminated quote or comment takes the rest of the text, which keeps the scan linear.
 POSTGRESQL_TOKEN = re.compile(
     r"""
       (?P<comment>--[^\n\r]*)

@@ -11,7 +11,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from sqlalchemy import Connection, Dialect, Engine, QueuePool
 from sqlalchemy.exc import DBAPIError
@@ -40,16 +40,14 @@ __all__ = [
     "wrap_isolation_errors",
 ]
 
-T = TypeVar("T")
 
-
-def await_in_listener(coroutine: Coroutine[Any, Any, T]) -> T:
+def await_in_listener[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Await a coroutine from a synchronous event listener of an async engine."""
     # The public `AdaptedConnection.run_async` needs a connection, which a `do_connect` listener does not have yet
     return await_only(coroutine)
 
 
-async def run_in_greenlet(function: Callable[..., T], /, *arguments: Any) -> T:
+async def run_in_greenlet[T](function: Callable[..., T], /, *arguments: Any) -> T:
     """Call a synchronous function that uses the DB-API connections of an async engine."""
     # The public `AsyncConnection.run_sync` needs a checkout, which would keep a connection open
     return await greenlet_spawn(function, *arguments)

@@ -43,7 +43,12 @@ def parse_url(text: str) -> URL:
         ValueError: A host or a port is malformed. The error may quote the password.
     """
     listed = HOST_LIST.fullmatch(text)
-    url = make_url(text if listed is None else listed[1] + (listed[3] or ""))
+    try:
+        url = make_url(text if listed is None else listed[1] + (listed[3] or ""))
+    except ArgumentError as error:
+        if isinstance(error.__cause__, ValueError):  # SQLAlchemy 2.1.11 and newer wrap the error for a port
+            raise error.__cause__ from None
+        raise
 
     backend, plus, driver = url.drivername.partition("+")
     if backend == "postgres":

@@ -6,7 +6,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import anyio
 
@@ -34,7 +34,6 @@ __all__ = [
     "run_operation",
 ]
 
-T = TypeVar("T")
 
 PAGE_SIZE = 100
 """The number of entries on a page. One more is read, to detect that the list continues."""
@@ -47,7 +46,7 @@ class OperationFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry(Generic[T]):
+class Entry[T]:
     """A parked row or a dead letter, as the admin shows it. A parked row has an empty `group` and `traceback`."""
 
     record: T
@@ -64,7 +63,7 @@ class Entry(Generic[T]):
         return json.dumps([self.message.topic, self.group, qualified_id(self.message)])
 
 
-def run_operation(operation: Callable[[], Awaitable[T]]) -> T:
+def run_operation[T](operation: Callable[[], Awaitable[T]]) -> T:
     """Run an async function from synchronous Django code.
 
     Raises:
@@ -79,7 +78,7 @@ def run_operation(operation: Callable[[], Awaitable[T]]) -> T:
         raise OperationFailed(reason) from error
 
 
-async def _run_with_timeout(operation: Callable[[], Awaitable[T]]) -> T:
+async def _run_with_timeout[T](operation: Callable[[], Awaitable[T]]) -> T:
     with anyio.move_on_after(TIMEOUT_SECONDS):
         return await operation()
     raise TimeoutError(f"no response within {TIMEOUT_SECONDS:g} s")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import Error, connections
 
@@ -17,10 +17,8 @@ from reliamq.topics import Topic
 
 __all__ = ["add", "cancel"]
 
-M = TypeVar("M")
 
-
-def add(
+def add[M](
     topic: Topic[M],
     model: M,
     *,

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections
 
 __all__ = ["AttemptTenants"]
-
-T = TypeVar("T")
 
 
 class AttemptTenants(Executor):
@@ -21,7 +19,7 @@ class AttemptTenants(Executor):
         self._executor = executor
         self._selected: dict[str, tuple[object, bool]] = {}
 
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         return self._executor.submit(self.selected()(function), *arguments, **options)
 
     @contextmanager

@@ -58,7 +58,7 @@ def open_envelope(key: Key, topic: str, message_type: str, envelope: bytes) -> C
         plaintext = cipher.decrypt(nonce, memoryview(envelope)[HEADER_BYTES:], _pack(topic, message_type))
         message_id, offset = _unpack(plaintext, 0)
         content_type, offset = _unpack(plaintext, offset)
-    except (InvalidTag, struct.error, UnicodeError):
+    except InvalidTag, struct.error, UnicodeError:
         return None
     return Content(message_id, content_type, plaintext[offset:])
 

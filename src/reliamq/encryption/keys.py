@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
-from typing import TypeAlias
 
 from reliamq.runtime.text import decode_file
 from reliamq.spi import ConfigurationError
@@ -34,7 +33,7 @@ MAX_FILE_BYTES = 65_536
 RELOAD_SECONDS = 5.0
 FORMAT = "write each key as id:key, such as 2026a:$(openssl rand -base64 32)"
 
-Entries: TypeAlias = Iterable[tuple[object, object]]
+type Entries = Iterable[tuple[object, object]]
 """The id and the secret of each key, before validation."""
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from fastapi import FastAPI
 
@@ -17,8 +16,6 @@ from reliamq.web.requests import TenantOf
 
 __all__ = ["Attachment", "attach"]
 
-R = TypeVar("R")
-
 
 @dataclass(frozen=True)
 class Attachment:
@@ -26,7 +23,7 @@ class Attachment:
 
     api: FastAPI
 
-    def inject(self, function: Callable[..., R]) -> Callable[..., R]:
+    def inject[R](self, function: Callable[..., R]) -> Callable[..., R]:
         """Resolve the `Depends` parameters of a handler. Put this decorator below `@app.handler`.
 
         Dependencies run once per attempt, and respect `dependency_overrides`. `Session` and `Outbox` use the handler's

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import TypeVar
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -32,7 +31,6 @@ from reliamq.topics.groups import SAGA_PREFIX, GroupKey
 
 __all__ = ["DeploymentStore", "read_revision"]
 
-T = TypeVar("T")
 
 COPIES = 3
 TENANT_TIMEOUT_SECONDS = 2.0
@@ -100,7 +98,7 @@ class DeploymentStore:
         """Return the usable copies, with the current one first."""
         return sorted(await self.read_each(self._read_copy), key=lambda copy: -copy.revision.number)
 
-    async def read_each(self, read: Callable[[str | None], Awaitable[T]]) -> Sequence[T]:
+    async def read_each[T](self, read: Callable[[str | None], Awaitable[T]]) -> Sequence[T]:
         """Call `read` for each tenant that keeps a copy. An error is raised only if none has succeeded."""
         tenants = sorted(await self._databases.tenant_names(), key=str)[:COPIES]
         await self._databases.start_refreshing()  # otherwise each engine would list the tenants again
@@ -112,7 +110,7 @@ class DeploymentStore:
             raise errors[0]
         return copies
 
-    async def _gather(self, operations: Sequence[Awaitable[T]]) -> Sequence[T | BaseException]:
+    async def _gather[T](self, operations: Sequence[Awaitable[T]]) -> Sequence[T | BaseException]:
         seconds = TENANT_TIMEOUT_SECONDS if self._databases.has_tenants else None  # one tenant must not delay the rest
 
         async def run(operation: Awaitable[T]) -> T:

@@ -122,5 +122,5 @@ def _parameters_of(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
     try:
         # `Repository[Order]` hides the signature of its class
         return signature_of(typing.get_origin(function) or function).parameters.values()
-    except (ValueError, TypeError):  # it is not written in Python, like `dict`
+    except ValueError, TypeError:  # it is not written in Python, like `dict`
         return ()

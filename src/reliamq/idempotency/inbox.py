@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 from sqlalchemy import Engine, Insert
@@ -54,8 +54,6 @@ __all__ = [
     "limit_late_threads",
     "use_session_factories",
 ]
-
-T = TypeVar("T")
 
 
 class TransactionGuard:
@@ -123,7 +121,7 @@ class TransactionGuard:
 
         return await self._run(attempt, identity, effect, _no_effect_async)
 
-    async def _run(
+    async def _run[T](
         self,
         attempt: Callable[[ProcessedId, T, LockWait], Awaitable[bool]],
         identity: ProcessedId,
@@ -353,7 +351,7 @@ def _is_batch(resource: object) -> bool:
     return IS_BATCH in resource.info if isinstance(resource, Session | AsyncSession) else is_native_batch(resource)
 
 
-async def _step(result: Awaitable[T] | T) -> T:
+async def _step[T](result: Awaitable[T] | T) -> T:
     """Return the result of a step of either kind of transaction."""
     return await result if inspect.isawaitable(result) else result
 

@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from reliamq.database.faults import LOCK_TIMEOUT_CODES, has_code
 from reliamq.handlers import DeadLetter
@@ -23,8 +23,6 @@ from reliamq.spi import EffectBusy, ProcessedId
 
 __all__ = ["LockTimeouts", "LockWait", "LockWaits"]
 
-T = TypeVar("T")
-E = TypeVar("E")
 
 WAIT_SECONDS = 2.0
 SHORT_WAIT_SECONDS = 0.1
@@ -61,7 +59,7 @@ class LockWait:
         self.is_in_handler = False
         self.resource: object = None
 
-    def transact(
+    def transact[E, T](
         self,
         transact: Callable[[ProcessedId, Callable[[Any], E]], T],
         identity: ProcessedId,

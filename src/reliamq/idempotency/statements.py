@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from sqlalchemy import (
     Double,
@@ -42,8 +42,8 @@ __all__ = [
     "touch_id",
 ]
 
-Row: TypeAlias = dict[str, str | float]
-BuildInsert: TypeAlias = Callable[[ProcessedId, str], tuple[Insert, Row]]
+type Row = dict[str, str | float]
+type BuildInsert = Callable[[ProcessedId, str], tuple[Insert, Row]]
 """Takes a processed id and a SQLAlchemy dialect name, and returns the insert that begins a handler's transaction."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import anyio
 
@@ -12,7 +11,6 @@ from reliamq.runtime.backoff import exponential_delay, with_jitter
 
 __all__ = ["MAX_ATTEMPTS", "backoff_seconds", "retry_if", "retry_on_conflict"]
 
-T = TypeVar("T")
 MAX_ATTEMPTS = 10
 
 
@@ -21,7 +19,7 @@ def backoff_seconds(attempt: int) -> float:
     return with_jitter(exponential_delay(0.005, steps=attempt, ceiling=0.16), 1.0)
 
 
-async def retry_on_conflict(transaction: Callable[[], Awaitable[T]], *, attempts: int = MAX_ATTEMPTS) -> T:
+async def retry_on_conflict[T](transaction: Callable[[], Awaitable[T]], *, attempts: int = MAX_ATTEMPTS) -> T:
     """Run a function that contains one whole transaction, and retry it after a conflict.
 
     Args:
@@ -31,7 +29,7 @@ async def retry_on_conflict(transaction: Callable[[], Awaitable[T]], *, attempts
     return await retry_if(is_conflict, transaction, attempts)
 
 
-async def retry_if(
+async def retry_if[T](
     is_retried: Callable[[Exception], bool], transaction: Callable[[], Awaitable[T]], attempts: int = MAX_ATTEMPTS
 ) -> T:
     """Do what `retry_on_conflict` does, for the errors that `is_retried` accepts."""

@@ -86,7 +86,7 @@ async def add_partitions(log: Log, topic: str, count: int, *, dry_run: bool) -> 
     raise ConfigurationError(f"topic '{topic}' does not exist; start an application that declares it")
 
 
-def scan_notes(log: Log, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+def scan_notes(log: Log, pattern: str) -> AsyncGenerator[Sequence[Note]]:
     """Yield the matching notes of any log in pages; see `reliamq.logkit.contract.PagedNotes.scan_notes`."""
     if isinstance(log, PagedNotes):
         return log.scan_notes(pattern)

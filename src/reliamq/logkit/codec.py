@@ -60,7 +60,7 @@ def message_of(topic: str, record: Record) -> Message:
     headers = {name[len(HEADER_PREFIX) :]: attributes[name] for name in attributes if name.startswith(HEADER_PREFIX)}
     try:
         return message_from_attributes(topic, record.body, record.key, attributes, headers)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         unreadable = foreign_message(topic, f"{record.share}/{record.position}", "unknown", record.body, attributes)
         return replace(unreadable, key=record.key)
 

@@ -155,7 +155,7 @@ class Log(Protocol):
 class PagedNotes(Protocol):
     """Two optional operations of a `Log` that make very large dead-letter queues fast."""
 
-    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note]]:
         """Yield the notes that match a pattern, as in `Log.notes`, but in any order and in pages of up to 500.
 
         A key that exists throughout the scan must be yielded, regardless of concurrent writes. It may be yielded twice.

@@ -83,7 +83,7 @@ class LogDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         async with aclosing(scan_notes(self._log, place_of("dead", topic, group, None))) as pages:
             async for notes in pages:
                 if notes:

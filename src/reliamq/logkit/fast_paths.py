@@ -1,16 +1,12 @@
 """Lets a log serve many topics more cheaply than the operations of `Log` can. This is not part of the public API."""
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import TypeVar
 
 from reliamq.logkit.contract import Extent, Log, Record
 from reliamq.runtime.read_ahead import Account
 from reliamq.runtime.tasks import map_in_chunks
 
 __all__ = ["FastPaths", "fast_paths_of", "for_each"]
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class FastPaths:
@@ -56,6 +52,8 @@ def fast_paths_of(log: Log) -> FastPaths:
     return paths if isinstance(paths, FastPaths) and paths._log is log else FastPaths(log)
 
 
-async def for_each(log: Log, call: Callable[[Item], Awaitable[Result]], items: Sequence[Item]) -> list[Result]:
+async def for_each[Item, Result](
+    log: Log, call: Callable[[Item], Awaitable[Result]], items: Sequence[Item]
+) -> list[Result]:
     """Return the result of a call for each item. The calls start in waves, so that a log can combine their requests."""
     return await map_in_chunks(call, items, fast_paths_of(log).concurrency)

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass, field
-from typing import TypeAlias
 
 from reliamq.stores import Databases
 
@@ -39,7 +38,7 @@ class JobRun:
         self.active_at = time.monotonic()
 
 
-JobFunction: TypeAlias = Callable[[JobRun], Awaitable[float | None]]
+type JobFunction = Callable[[JobRun], Awaitable[float | None]]
 """Does a job's work once. It may return the seconds until the next run, and may be cancelled at any point."""
 
 

@@ -81,7 +81,7 @@ async def read_pauses(specs: Sequence[TopicSpec], databases: Databases) -> Mappi
     groups = sorted({group.name for spec in specs for group in spec.groups})
     try:
         return {} if missing_file(engine) else await SqlPauses(engine, databases.settings.tables).read(groups)
-    except (NotPermitted, ConfigurationError, StoreUnavailable):  # the checks report an outage of the database
+    except NotPermitted, ConfigurationError, StoreUnavailable:  # the checks report an outage of the database
         return None
 
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import anyio
 
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 __all__ = ["DatabaseGauges", "Gauge", "outbox_delay_factor", "poll_gauges", "poll_source"]
 
 logger = logging.getLogger("reliamq.status")
-T = TypeVar("T")
 Gauge = tuple[names.Metric, Labels, float]
 Readings = Mapping[str | None, Sequence[Gauge] | Exception]  # by tenant
 
@@ -131,7 +130,7 @@ def outbox_delay_factor(databases: Databases) -> float:
     return TENANTS_DELAY_FACTOR if databases.has_tenants else OUTBOX_DELAY_FACTOR
 
 
-async def poll_source(
+async def poll_source[T](
     source: str,
     connect: Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]],
     on_result: Callable[[T | Exception], None],

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from reliamq.consuming.observer import FinishedAttempt
 from reliamq.runtime.draining import start_draining
@@ -41,7 +40,6 @@ __all__ = [
 ]
 
 logger = logging.getLogger("reliamq.app")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +118,7 @@ def observe_dead_letters(dead_letters: DeadLetters, listeners: Iterable[Listener
     return _ObservedDeadLetters(dead_letters, callbacks) if callbacks else dead_letters
 
 
-def _notify(callbacks: Iterable[Callable[[T], None]], event: T) -> None:
+def _notify[T](callbacks: Iterable[Callable[[T], None]], event: T) -> None:
     for callback in callbacks:
         try:
             callback(event)

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.parts.identity import qualified_id
@@ -27,7 +27,6 @@ if TYPE_CHECKING:  # loads SQLAlchemy
 
 __all__ = ["DeadLetterMatches", "DeadLetterQueue", "ParkedMessages", "ProgressCallback"]
 
-T = TypeVar("T")
 ProgressCallback = Callable[[int], None]
 """Receives the total number of messages processed so far."""
 QueryWrapper = Callable[[Awaitable[int]], Awaitable[int]]
@@ -65,7 +64,7 @@ class DeadLetterQueue:
         self._group = group
         self._groups_by_topic = {spec.name: {declared.name for declared in spec.groups} for spec in app.specs()}
 
-    async def scan(self) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    async def scan(self) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield all dead letters in pages, in any order. A message that failed twice may appear twice."""
         async with (
             self._app.dead_letters() as queue,
@@ -233,7 +232,7 @@ class ParkedMessages:
             yield ParkedRows(engine, self._app.settings.tables)
 
 
-async def _fetch_enough(
+async def _fetch_enough[T](
     fetch: Callable[..., Awaitable[Sequence[T]]], is_wanted: Callable[[T], bool], count: int
 ) -> Sequence[T]:
     """Call `fetch(limit=...)` with a growing limit, until it returns `count` wanted items or runs out of items."""

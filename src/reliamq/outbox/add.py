@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cache
-from typing import Any, ClassVar, TypeAlias, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from sqlalchemy import (
     BigInteger,
@@ -48,8 +48,7 @@ from reliamq.topics import Topic
 
 __all__ = ["add", "add_all", "cancel", "insert_last_message"]
 
-M = TypeVar("M")
-AnySession: TypeAlias = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
+type AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
 DESTINATIONS = "reliamq_has_added"
 """The `Session.info` key for the relays that the session's next commit wakes."""
 KNOWN_TABLES = "reliamq_has_found"
@@ -153,7 +152,7 @@ def _new_delayed_class(target: Target) -> type:
 flush_last(class_mapper(OutboxMessage))
 
 
-def add(
+def add[M](
     session: AnySession,
     topic: Topic[M],
     model: M,
@@ -203,7 +202,7 @@ def add(
     return message.id
 
 
-def add_all(
+def add_all[M](
     session: AnySession,
     topic: Topic[M],
     models: Iterable[M],

@@ -70,7 +70,7 @@ def was_due_at(headers: Mapping[str, str]) -> float:
     """Return the Unix time in `WAS_DUE_HEADER`, or 0 if there is none."""
     try:
         return float(headers[WAS_DUE_HEADER])
-    except (KeyError, ValueError):  # ignore a header that reliamq did not write
+    except KeyError, ValueError:  # ignore a header that reliamq did not write
         return 0.0
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table, bindparam, insert as insert_into
@@ -40,7 +40,6 @@ from reliamq.topics import Topic
 
 __all__ = ["cancel_inserted", "cancel_inserted_async", "insert", "insert_async"]
 
-M = TypeVar("M")
 KEY_LOCK = "key_lock"
 """The name of the INSERT parameter for the key's lock number."""
 Statement = tuple[str, Any, bool]
@@ -51,7 +50,7 @@ _checked = WeakSet[object]()
 """The topics, or their bindings, that have checked the environment. Django may connect anew for each request."""
 
 
-def insert(
+def insert[M](
     connection: Any,
     topic: Topic[M],
     model: M,
@@ -131,7 +130,7 @@ def insert(
     return message.id
 
 
-async def insert_async(
+async def insert_async[M](
     connection: Any,
     topic: Topic[M],
     model: M,

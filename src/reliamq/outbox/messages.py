@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from reliamq.outbox.due import WAS_DUE_HEADER, Due
 from reliamq.spi import KnowsLimits, Message, Rejection
@@ -18,10 +18,8 @@ from reliamq.topics.encoding import add_header_if_room
 
 __all__ = ["create_message", "may_be_pending"]
 
-M = TypeVar("M")
 
-
-def create_message(
+def create_message[M](
     transaction: object,
     topic: Topic[M],
     model: M,

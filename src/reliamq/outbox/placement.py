@@ -16,7 +16,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import URL, Dialect, Table, event, make_url
@@ -30,8 +30,7 @@ from reliamq.topics.namespaces import SINGLE_NAMESPACE
 
 __all__ = ["Producer", "is_settled", "place", "place_async"]
 
-T = TypeVar("T")
-Queries: TypeAlias = Generator[str, Any, T]
+type Queries[T] = Generator[str, Any, T]
 """Yields SQL, and receives the first row of its result, or None."""
 
 SURVEY_SECONDS = 60.0

@@ -23,7 +23,6 @@ from collections.abc import Awaitable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import cached_property
-from typing import TypeVar
 
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
@@ -63,7 +62,6 @@ from reliamq.telemetry.registry import metrics_registry
 __all__ = ["Relay", "sleep_until_set"]
 
 logger = logging.getLogger("reliamq.outbox")
-T = TypeVar("T")
 MAX_NAME_LENGTH = 98  # the lease owner column holds 100 characters, and the second task appends "/2"
 DATABASE_TIMEOUT_SECONDS = 90.0
 SILENT_DATABASE_SECONDS = 10.0
@@ -287,7 +285,7 @@ class Relay:
             self._backoff.record_claim(time.monotonic() - started, found=bool(rows))
         return rows
 
-    async def _with_database_timeout(self, call: Awaitable[T]) -> T:
+    async def _with_database_timeout[T](self, call: Awaitable[T]) -> T:
         """Await a database call. Raise TimeoutError if it hangs, for example because a proxy hides a lost server."""
         seconds = max(DATABASE_TIMEOUT_SECONDS, 2 * self._lease.total_seconds())
         alarm = asyncio.get_running_loop().call_later(SILENT_DATABASE_SECONDS, self._report_silent_database)

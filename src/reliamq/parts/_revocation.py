@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from reliamq.parts.window import Window
 
@@ -17,7 +17,6 @@ __all__ = ["cancel_revocation", "has_long_job", "is_drained", "is_paused", "is_r
 LONG_JOB_SECONDS = 1.0
 RELEASE_SECONDS = 2.0
 """How long a revoked partition waits for the worker to release the deliveries whose handlers have not started."""
-W = TypeVar("W", bound=Window[Any])
 
 
 def revoke(window: Window[Any]) -> None:
@@ -30,7 +29,7 @@ def cancel_revocation(window: Window[Any]) -> None:
     window._revoked_at = None
 
 
-def revoke_surplus(windows: Collection[W], surplus: int) -> Sequence[W]:
+def revoke_surplus[W: Window[Any]](windows: Collection[W], surplus: int) -> Sequence[W]:
     """Revoke and return the `surplus` partitions that are likely to drain first, and keep all others."""
     ordered = sorted(windows, key=lambda window: (has_long_job(window), window.handed > 0, not is_revoked(window)))
     revoked = ordered[: max(0, surplus)]

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Set as AbstractSet
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import HANDOVER_SECONDS, MAX_REJOIN_SECONDS, REJOIN_SECONDS, Presence
@@ -37,10 +37,7 @@ class RevocablePartition(Share[Any], Protocol):
         """Start releasing the partition. `retiring` is set once it delivers no more messages."""
 
 
-P = TypeVar("P", bound=RevocablePartition)
-
-
-class PartitionSupervisor(Presence, Generic[P]):
+class PartitionSupervisor[P: RevocablePartition](Presence):
     """The membership of a consumer that holds each of its partitions in a separate task.
 
     A failed partition is reported to the worker, and stays in `partitions` until its backoff has passed or it is

@@ -8,7 +8,7 @@ from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from reliamq.parts.settings import NetworkSettings
 from reliamq.runtime.text import describe_duration
@@ -16,11 +16,9 @@ from reliamq.spi import ConfigurationError, DeadLetters, Foreign, Publisher, Sta
 
 __all__ = ["NetworkBackend", "check_lease"]
 
-Settings = TypeVar("Settings", bound=NetworkSettings)
-
 
 @dataclass(eq=False, repr=False)
-class NetworkBackend(Generic[Settings]):
+class NetworkBackend[Settings: NetworkSettings]:
     """A `reliamq.spi.Backend` for a networked broker. A subclass adds `name` and `capabilities`.
 
     Each function is called with `settings`. `open_subscription` is also passed the topic, the group and the lease.

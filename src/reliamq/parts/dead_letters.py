@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import TypeVar
 
 from reliamq.parts.tracebacks import shortened
 from reliamq.spi.contracts import DeadLetterRecord
@@ -13,10 +12,8 @@ from reliamq.spi.outcomes import Outcome, Rejection, RejectionReason
 
 __all__ = ["encode_each", "facts_of", "record_of"]
 
-T = TypeVar("T")
 
-
-def encode_each(
+def encode_each[T](
     records: Sequence[DeadLetterRecord], encode: Callable[[DeadLetterRecord], T], why: str
 ) -> tuple[dict[int, T], dict[int, Outcome]]:
     """Encode dead letters.

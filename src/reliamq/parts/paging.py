@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
 from math import ceil
-from typing import TypeVar
 
 from reliamq.parts.identity import version_of
 from reliamq.spi.contracts import DeadLetterRecord, DeadLetters
@@ -13,7 +12,6 @@ from reliamq.spi.paging import PagedDeadLetters
 
 __all__ = ["PAGE", "pages_by_limit", "pages_of", "remove_from", "remove_pages", "scan_of", "unheard"]
 
-T = TypeVar("T")
 PAGE = 500
 MAX_REMOVE_CALLS = 20
 """A store without paging may read all its dead letters on each call of `remove`, so the calls are limited."""
@@ -23,14 +21,14 @@ def unheard(count: int) -> None:
     """Do nothing. This is the default `progress` callback."""
 
 
-def pages_of(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
+def pages_of[T](items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
     """Yield the items in order, in pages of `size`."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-async def pages_by_limit(
+async def pages_by_limit[T](
     first: Callable[[int], Awaitable[Sequence[T]]], name_of: Callable[[T], Hashable]
-) -> AsyncGenerator[Sequence[T], None]:
+) -> AsyncGenerator[Sequence[T]]:
     """Yield pages from a source that supports only a limit, by querying it with increasing limits.
 
     Args:
@@ -52,7 +50,7 @@ async def pages_by_limit(
         limit *= 10
 
 
-async def remove_pages(
+async def remove_pages[T](
     records: Sequence[T], remove: Callable[[Sequence[T]], Awaitable[int]], progress: Callable[[int], None], size: int
 ) -> int:
     """Call `remove` with pages of `size` records, and return the sum of its results."""
@@ -63,9 +61,7 @@ async def remove_pages(
     return removed
 
 
-def scan_of(
-    store: DeadLetters, topic: str | None, group: str | None
-) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+def scan_of(store: DeadLetters, topic: str | None, group: str | None) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
     """Scan any store; see `reliamq.spi.PagedDeadLetters.scan`."""
     if isinstance(store, PagedDeadLetters):
         return store.scan(topic=topic, group=group)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
@@ -13,13 +12,12 @@ from reliamq.spi.errors import BrokerUnavailable
 
 __all__ = ["LimitedRetries", "Pause", "until_reached", "wait_for_event"]
 
-T = TypeVar("T")
 
 # The released name
 Pause = RetryDelay
 
 
-async def until_reached(ask: Callable[[], Awaitable[T]], what: str, logger: logging.Logger | OutageLog) -> T:
+async def until_reached[T](ask: Callable[[], Awaitable[T]], what: str, logger: logging.Logger | OutageLog) -> T:
     """Return the result of an operation, retrying with backoff for as long as it raises `BrokerUnavailable`.
 
     Args:
@@ -51,7 +49,7 @@ class LimitedRetries:
         self._logger = logger
         self._backoff = RetryDelay(first=0.2, ceiling=5.0)
 
-    async def run(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the first attempt that does not raise `BrokerUnavailable`."""
         while True:
             try:
@@ -72,7 +70,7 @@ class LimitedRetries:
 async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     """Wait for an event for at most `seconds`. Return False on timeout."""
     try:
-        async with asyncio.timeout(seconds):  # wait_for may swallow a cancel (Python 3.11)
+        async with asyncio.timeout(seconds):
             return await event.wait()
     except TimeoutError:
         return False

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Collection, Coroutine, Hashable, Iter
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from math import inf
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from reliamq.parts._revocation import is_paused, is_revoked
 from reliamq.parts.attempts import Attempts
@@ -47,10 +47,9 @@ DELAYED_WARNING = (
 )
 Receipt = tuple[int, int, int]
 """The partition, the position in it, and the number of the delivery."""
-Content = TypeVar("Content")
 
 
-class Share(Protocol[Content]):
+class Share[Content](Protocol):
     """A partition that a consumer owns or is waiting for.
 
     Attributes:
@@ -69,10 +68,7 @@ class Share(Protocol[Content]):
         ...
 
 
-S = TypeVar("S", bound=Share[Any])
-
-
-class ShareSubscription(ABC, Generic[S, Content]):
+class ShareSubscription[S: Share[Any], Content](ABC):
     """A `reliamq.spi.Subscription` over partitions. A backend implements `message` and `write`.
 
     Args:
@@ -358,7 +354,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
                 return
 
 
-class PostponingSubscription(ShareSubscription[S, Content]):
+class PostponingSubscription[S: Share[Any], Content](ShareSubscription[S, Content]):
     """A subscription that stores non-blocking retries of over 30 seconds outside their partition (C6)."""
 
     @abstractmethod

@@ -19,16 +19,13 @@ import heapq
 from bisect import insort
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Generic, TypeVar
 
 from reliamq.runtime.read_ahead import Account
 
 __all__ = ["Entry", "Room", "Window"]
 
-Content = TypeVar("Content")
 
-
-class Entry(Generic[Content]):
+class Entry[Content]:
     """An unacknowledged message of a partition. All times are in monotonic seconds.
 
     Attributes:
@@ -85,7 +82,7 @@ class Entry(Generic[Content]):
         return self.position < other.position
 
 
-class _KeyQueue(Generic[Content]):
+class _KeyQueue[Content]:
     """The requeued messages of one key, and the later messages that they block, in order of position.
 
     Attributes:
@@ -99,7 +96,7 @@ class _KeyQueue(Generic[Content]):
         self.in_flight = in_flight
 
 
-class Room(Generic[Content]):
+class Room[Content]:
     """A batch of deliveries that is being filled, and its limits.
 
     Args:
@@ -130,7 +127,7 @@ class Room(Generic[Content]):
         entry.until = self.until
 
 
-class Window(Generic[Content]):
+class Window[Content]:
     """Holds the unacknowledged messages of one partition, and decides which to deliver next.
 
     A subclass can hold back deliveries (`may_go`, `may_be_new`), and is notified of the attempt state that it must

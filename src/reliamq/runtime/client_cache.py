@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterat
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.inactivity import inactivity_timeout
@@ -23,8 +23,6 @@ __all__ = ["ClientCache", "active_cache", "borrow", "in_maintenance_job"]
 
 logger = logging.getLogger("reliamq.backends")
 
-Client = TypeVar("Client")
-Settings = TypeVar("Settings")
 
 CHECK_TIMEOUT_SECONDS = 4.5
 """Shorter than the timeout of any read, so that a read still succeeds after its connection has died silently."""
@@ -43,7 +41,7 @@ def in_maintenance_job() -> bool:
     return active_cache() is not None
 
 
-def borrow(
+def borrow[Settings, Client](
     open_client: Callable[[Settings], AbstractAsyncContextManager[Client]],
     settings: Settings,
     is_usable: Callable[[Client], Awaitable[bool]] | None = None,
@@ -83,7 +81,7 @@ class ClientCache:
             _active.reset(token)
 
     @asynccontextmanager
-    async def use(
+    async def use[Client](
         self,
         key: Hashable,
         open_client: Callable[[], AbstractAsyncContextManager[Client]],
@@ -141,7 +139,7 @@ class ClientCache:
             closing.add_done_callback(self._closing.discard)
 
 
-async def _passes(is_usable: Callable[[Client], Awaitable[bool]], client: Client) -> bool:
+async def _passes[Client](is_usable: Callable[[Client], Awaitable[bool]], client: Client) -> bool:
     try:
         async with inactivity_timeout(CHECK_TIMEOUT_SECONDS):
             return await is_usable(client)

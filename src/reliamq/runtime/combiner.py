@@ -3,25 +3,20 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from reliamq.runtime.tasks import end_tasks
 
 __all__ = ["Combiner"]
 
-Key = TypeVar("Key", bound=Hashable)
-Request = TypeVar("Request")
-Result = TypeVar("Result")
-
 
 @dataclass(slots=True)
-class _Batch(Generic[Request, Result]):
+class _Batch[Request, Result]:
     requests: list[Request]
     task: asyncio.Task[None] = field(init=False)
     answers: list[asyncio.Future[Sequence[Result] | Exception]] = field(default_factory=list)
 
 
-class Combiner(Generic[Key, Request, Result]):
+class Combiner[Key: Hashable, Request, Result]:
     """Combines the calls that have the same key, and begin in the same iteration of the event loop.
 
     No call joins a request that was already sent, so its result reflects every write that was confirmed before it.

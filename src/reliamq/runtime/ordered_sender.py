@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from reliamq.runtime.tasks import run_concurrently
 from reliamq.spi import Message
 
 __all__ = ["ordering_key", "send_in_order"]
 
-T = TypeVar("T")
 
 MAX_IN_FLIGHT = 500
 
@@ -24,7 +22,7 @@ def ordering_key(message: Message) -> Hashable | None:
     return None if message.key is None else (message.topic, message.key)
 
 
-async def send_in_order(
+async def send_in_order[T](
     send: Callable[[T], Awaitable[object]],
     items: Iterable[T],
     *,
@@ -66,7 +64,7 @@ async def send_in_order(
         raise errors[0]
 
 
-def _group_by_key(items: Iterable[T], key: Callable[[T], Hashable | None]) -> Sequence[Sequence[T]]:
+def _group_by_key[T](items: Iterable[T], key: Callable[[T], Hashable | None]) -> Sequence[Sequence[T]]:
     """Return one ordered chain for each key, and one for each item without a key."""
     chains: dict[Hashable, list[T]] = {}
     for item in items:

@@ -10,13 +10,12 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from reliamq.runtime.backoff import RetryDelay
 
 __all__ = ["PoolGrowth", "TaskQueue", "ThreadQueue"]
 
-T = TypeVar("T")
 
 RETRY_SECONDS = 1.0
 """The shortest pause between the attempts to connect. After a slow failure, the pause is as long as that attempt."""
@@ -86,7 +85,7 @@ class PoolGrowth:
         self._retry_at: float | None = None  # None while the pool can grow
         self._pause = RETRY_SECONDS
 
-    async def acquire(self, take_or_connect: Callable[[], Awaitable[T]]) -> T:
+    async def acquire[T](self, take_or_connect: Callable[[], Awaitable[T]]) -> T:
         """Return a connection. Raises the error of connecting if none is open, or none becomes free in time."""
         deadline = time.monotonic() + self._seconds
         failure: Exception | None = None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import TypeVar
 
 import anyio
 
@@ -12,10 +11,8 @@ from reliamq.runtime.backoff import RetryDelay
 
 __all__ = ["retry"]
 
-T = TypeVar("T")
 
-
-async def retry(
+async def retry[T](
     operation: Callable[[], Awaitable[T]],
     *,
     when: Callable[[Exception], bool],

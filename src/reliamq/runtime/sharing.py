@@ -11,21 +11,19 @@ from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from reliamq.runtime.tasks import end_tasks, gather_all, run_shielded
 
 __all__ = ["Instance", "KeepAlive", "Shared", "keep_during_startup", "keeping_alive"]
 
-Resource = TypeVar("Resource")
-Arguments = ParamSpec("Arguments")
 
 KEEP_ALIVE_SECONDS = 3600.0
 
 _startup = ContextVar["KeepAlive | None"]("reliamq startup", default=None)
 
 
-class Instance(Generic[Resource]):
+class Instance[Resource]:
     """One opening of a resource, which its last user closes. Enter or acquire a new one before the next `await`.
 
     Opening and closing run in tasks of their own, so cancelling one user does not affect the others. These are two
@@ -106,7 +104,7 @@ class Instance(Generic[Resource]):
             await self._stack.aclose()
 
 
-class Shared(Generic[Arguments, Resource]):
+class Shared[**Arguments, Resource]:
     """A resource that its first user opens and its last user closes.
 
     Each event loop has its own instances, and therefore so does each thread and each forked process.
@@ -158,7 +156,7 @@ class KeepAlive:
         self._requested_at: dict[Instance[Any], float] = {}  # the oldest first
         self._is_closed = False
 
-    async def get(self, instance: Instance[Resource]) -> Resource:
+    async def get[Resource](self, instance: Instance[Resource]) -> Resource:
         """Return an instance's resource and keep it open. Release those that were last requested an hour ago."""
         async with instance as resource:
             if not self._is_closed:

@@ -10,14 +10,12 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, fields, is_dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, get_args, get_origin, get_type_hints
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 __all__ = ["decode_record", "encode_record"]
-
-T = TypeVar("T", bound="DataclassInstance")
 
 
 def encode_record(record: DataclassInstance, *, compact: bool = False, **extra_fields: object) -> str:
@@ -25,7 +23,7 @@ def encode_record(record: DataclassInstance, *, compact: bool = False, **extra_f
     return json.dumps({**asdict(record), **extra_fields}, separators=(",", ":") if compact else None)
 
 
-def decode_record(kind: type[T], stored: str | bytes | Mapping[str, Any]) -> T:
+def decode_record[T: "DataclassInstance"](kind: type[T], stored: str | bytes | Mapping[str, Any]) -> T:
     """Return the record in a JSON object, which may already be parsed.
 
     The annotations of `kind` decide which arrays become tuples, and which values of a `dict` are records too.

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import anyio
 import anyio.lowlevel
@@ -27,8 +27,6 @@ __all__ = [
 
 logger = logging.getLogger("reliamq.backends")
 
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 INSIST_SECONDS = 20.0
 """The time after which a task is cancelled again. Leaving a consumer group takes less."""
@@ -57,8 +55,7 @@ async def run_shielded(ending: Awaitable[object]) -> None:
 
 async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
     """Cancel tasks and wait until they have ended. A task that ignores the cancellation is cancelled again."""
-    # Before Python 3.12, `asyncio.wait_for` swallows a cancellation that coincides with a result, and aiormq
-    # may raise a broker error in its place
+    # aiormq may raise a broker error in place of the cancellation
     pending = set(tasks)
     while pending:
         for task in pending:
@@ -66,7 +63,7 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
         _, pending = await asyncio.wait(pending, timeout=INSIST_SECONDS)
 
 
-async def gather_results(awaitables: Iterable[Awaitable[T]]) -> list[T | BaseException]:
+async def gather_results[T](awaitables: Iterable[Awaitable[T]]) -> list[T | BaseException]:
     """Like `asyncio.gather` with `return_exceptions=True`, which is unsafe inside a cancel scope of anyio."""
     try:
         return await asyncio.gather(*awaitables, return_exceptions=True)
@@ -76,7 +73,7 @@ async def gather_results(awaitables: Iterable[Awaitable[T]]) -> list[T | BaseExc
         raise
 
 
-async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](awaitables: Iterable[Awaitable[T]]) -> list[T]:
     """Like `asyncio.gather`, but raise the first error only after all awaitables have ended."""
     results = await gather_results(awaitables)
     for result in results:
@@ -85,7 +82,7 @@ async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
     return cast("list[T]", results)
 
 
-async def map_in_chunks(function: Callable[[Item], Awaitable[T]], items: Sequence[Item], size: int) -> list[T]:
+async def map_in_chunks[Item, T](function: Callable[[Item], Awaitable[T]], items: Sequence[Item], size: int) -> list[T]:
     """Call a function on `size` items at once, chunk after chunk. After an error, no further chunk starts."""
     results: list[T] = []
     for start in range(0, len(items), size):
@@ -93,7 +90,7 @@ async def map_in_chunks(function: Callable[[Item], Awaitable[T]], items: Sequenc
     return results
 
 
-async def run_concurrently(work: Iterable[Awaitable[T]]) -> list[T]:
+async def run_concurrently[T](work: Iterable[Awaitable[T]]) -> list[T]:
     """Return the results in order. The first error ends the other tasks, and is raised without an exception group."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import anyio.from_thread
@@ -14,14 +14,13 @@ import anyio.to_thread
 
 __all__ = ["executor_of_test", "run_from_thread", "run_in_thread"]
 
-T = TypeVar("T")
 
 executor_of_test: ContextVar[Executor | None] = ContextVar("executor of the test", default=None)
 """Set in the synchronous test harness. It runs functions in the test's thread, which owns the test's connection."""
 _loop_of_test: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("loop of the test", default=None)
 
 
-def run_in_thread(function: Callable[..., T], *arguments: object, limiter: anyio.CapacityLimiter) -> Awaitable[T]:
+def run_in_thread[T](function: Callable[..., T], *arguments: object, limiter: anyio.CapacityLimiter) -> Awaitable[T]:
     """Call a function in a thread, with a copy of the context. After a cancellation, the thread keeps running."""
     executor = executor_of_test.get()
     if executor is None:
@@ -33,7 +32,7 @@ def run_in_thread(function: Callable[..., T], *arguments: object, limiter: anyio
     return loop.run_in_executor(executor, context.run, function, *arguments)
 
 
-def run_from_thread(function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+def run_from_thread[T](function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
     """Await a function in the worker's event loop, from a function that `run_in_thread` has called."""
     loop = _loop_of_test.get()
     if loop is None:

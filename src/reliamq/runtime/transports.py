@@ -14,7 +14,7 @@ def abort_transport(transport: asyncio.WriteTransport) -> None:
         transport.abort()
         return
 
-    # No public method tells a closing transport from a closed one, which has dropped references that `abort` uses:
-    # with TLS on early Python 3.11 if the peer closed first, and without TLS if `close` had to flush its buffer.
+    # No public method tells a closing transport from a closed one, which has dropped references that `abort` uses
+    # if `close` had to flush its buffer (CPython issue 156512).
     with suppress(AttributeError):
         transport.abort()

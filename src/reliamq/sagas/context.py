@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -21,7 +21,6 @@ from reliamq.topics import Topic, type_name
 
 __all__ = ["Outgoing", "Requests", "SagaContext"]
 
-M = TypeVar("M")
 MAX_TIMEOUT_BYTES = 65_536
 MAX_DELAY = timedelta(days=36_500)
 """Keeps due times within the range of `datetime`."""
@@ -79,7 +78,7 @@ class SagaContext:
         """The id of the instance, as text."""
         return self._id
 
-    def send(
+    def send[M](
         self,
         topic: Topic[M],
         model: M,

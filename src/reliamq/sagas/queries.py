@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, Row, and_, false, func, or_, select
 from sqlalchemy.exc import DBAPIError
@@ -35,7 +35,6 @@ __all__ = [
     "oldest_first",
 ]
 
-T = TypeVar("T")
 
 OVERDUE_SECONDS = 60.0
 """A timeout is overdue if it is still pending this long after its due time."""
@@ -140,10 +139,9 @@ class SagaInstanceDetail(SagaInstanceSummary):
     history: list[SagaStep]
 
 
-Instance = TypeVar("Instance", InstanceRow, SagaInstanceDetail)
-
-
-def oldest_first(by_tenant: Mapping[str | None, Sequence[Instance]]) -> list[Instance]:
+def oldest_first[Instance: (InstanceRow, SagaInstanceDetail)](
+    by_tenant: Mapping[str | None, Sequence[Instance]],
+) -> list[Instance]:
     """Merge the results of several databases, and set the tenant of each."""
     instances = [replace(instance, tenant=tenant) for tenant, found in by_tenant.items() for instance in found]
 
@@ -203,7 +201,7 @@ class SagaQueries:
         read = partial(self._describe, instance_id=instance_id, max_steps=max_steps, reveal=reveal)
         return await self._for_each_saga(engine, read) if _is_valid_id(instance_id) else []
 
-    async def _for_each_saga(self, engine: AsyncEngine, read: Callable[[Connection, str], list[T]]) -> list[T]:
+    async def _for_each_saga[T](self, engine: AsyncEngine, read: Callable[[Connection, str], list[T]]) -> list[T]:
         results: list[T] = []
         try:
             async with connect_for_reading(engine) as connection:

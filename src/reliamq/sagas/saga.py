@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pydantic import BaseModel
 
@@ -26,10 +26,6 @@ from reliamq.topics.versions import check_type
 
 __all__ = ["Saga", "SagaInstance"]
 
-S = TypeVar("S", bound=BaseModel)
-M = TypeVar("M")
-T = TypeVar("T")
-U = TypeVar("U", bound=StateUpcast)
 
 MAX_NAME_CHARACTERS = NAME_CHARACTERS - len(SAGA_PREFIX)
 MAX_VERSION = 2**31 - 1  # the range of the column
@@ -38,16 +34,16 @@ ReadInstance = Callable[[str, str | None], Awaitable[InstanceRecord | None]]
 
 
 # A function takes only some of its topic's models. The type system cannot express that, so it is checked at import
-class StartDecorator(Protocol[S]):
-    def __call__(self, function: Callable[[T, SagaContext], S], /) -> Callable[[T, SagaContext], S]: ...
+class StartDecorator[S: BaseModel](Protocol):
+    def __call__[T](self, function: Callable[[T, SagaContext], S], /) -> Callable[[T, SagaContext], S]: ...
 
 
-class StepDecorator(Protocol[S]):
-    def __call__(self, function: Callable[[T, S, SagaContext], None], /) -> Callable[[T, S, SagaContext], None]: ...
+class StepDecorator[S: BaseModel](Protocol):
+    def __call__[T](self, function: Callable[[T, S, SagaContext], None], /) -> Callable[[T, S, SagaContext], None]: ...
 
 
 @dataclass(frozen=True, slots=True)
-class SagaInstance(Generic[S]):
+class SagaInstance[S: BaseModel]:
     """A snapshot of one instance of a saga, from `Saga.load`. Times are in UTC, by the database's clock.
 
     Attributes:
@@ -72,7 +68,7 @@ class SagaInstance(Generic[S]):
         return self.completed_at is not None
 
 
-class Saga(Generic[S]):
+class Saga[S: BaseModel]:
     """A process that spans several messages, with one stored state for each id. `app.include_saga` runs it.
 
     Its functions are plain `def`s without I/O. Each message runs one of them while its instance is locked. The state,
@@ -137,7 +133,7 @@ class Saga(Generic[S]):
     def __repr__(self) -> str:
         return f"<Saga '{self.name}' of {self._definition.codec.model.__name__}>"
 
-    def start(self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StartDecorator[S]:
+    def start[M](self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StartDecorator[S]:
         """Call `def function(message, saga) -> State` for a message whose instance does not exist yet.
 
         The function returns the initial state. The annotation of `message` selects the message type, and may be a
@@ -153,7 +149,7 @@ class Saga(Generic[S]):
         """
         return self._decorator("start", topic, id)
 
-    def on(self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StepDecorator[S]:
+    def on[M](self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StepDecorator[S]:
         """Call `def function(message, state, saga)` for a message whose instance is open.
 
         The function changes the state in place. A message that arrives before its instance has started waits for an
@@ -161,7 +157,7 @@ class Saga(Generic[S]):
         """
         return self._decorator("on", topic, id)
 
-    def after_completion(self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StepDecorator[S]:
+    def after_completion[M](self, topic: Topic[M], *, id: Callable[[M], SagaId]) -> StepDecorator[S]:
         """Call `def function(message, state, saga)` for a message whose instance has completed.
 
         The function may change the state and send messages, but cannot set timeouts. Without such a function, a late
@@ -169,7 +165,7 @@ class Saga(Generic[S]):
         """
         return self._decorator("after_completion", topic, id)
 
-    def timeout(self, function: Callable[[T, S, SagaContext], None], /) -> Callable[[T, S, SagaContext], None]:
+    def timeout[T](self, function: Callable[[T, S, SagaContext], None], /) -> Callable[[T, S, SagaContext], None]:
         """Call `def function(timeout, state, saga)` when a timeout from `SagaContext.set_timeout` is due.
 
         The annotation of `timeout` selects the pydantic model, and may be a union. The errors are those of `start`.
@@ -189,7 +185,7 @@ class Saga(Generic[S]):
             timeouts[name] = TimeoutFunction(function, JsonSerializer(model))
         return function
 
-    def upcast(self, version: int) -> Callable[[U], U]:
+    def upcast[U: StateUpcast](self, version: int) -> Callable[[U], U]:
         """Register the decorated function to convert stored state of a version to the next version.
 
         The function takes the state's JSON as a dict, and returns the new dict. Older state passes through each later

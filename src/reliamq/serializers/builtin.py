@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel
 
@@ -21,8 +21,8 @@ from reliamq.topics.formats import Format
 
 __all__ = ["Avro", "JsonSchema", "Protobuf", "Raw"]
 
-SchemaSource: TypeAlias = str | Path | Mapping[str, Any]
-Schemas: TypeAlias = str | Path | Mapping[Any, Any]  # mypy cannot infer a dict literal from a union of two mappings
+type SchemaSource = str | Path | Mapping[str, Any]
+type Schemas = str | Path | Mapping[Any, Any]  # mypy cannot infer a dict literal from a union of two mappings
 
 
 class Avro:

@@ -160,7 +160,7 @@ def _parse_object(text: str) -> dict[str, Any]:
     """Return the keywords of a schema. A boolean schema and a schema in another format have none."""
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return document if isinstance(document, dict) else {}
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.text import visible
@@ -29,7 +29,6 @@ from reliamq.topics.serializer import SerializerFactory
 __all__ = ["ID_HEADER", "ID_IN_HEADER", "NO_REGISTRY", "UNCHECKED", "FetchingFormat", "shortened"]
 
 logger = logging.getLogger("reliamq.consuming")
-W = TypeVar("W")
 
 ID_HEADER = "__value_schema_id"
 OUTAGE_PAUSE = timedelta(seconds=2)
@@ -42,7 +41,7 @@ UNCHECKED = "a message is read without its writer's schema, so another type or a
 NO_REGISTRY = UNCHECKED + "registry.url is not set, or the application is not open"
 
 
-class FetchingFormat(RegisteredFormat, Generic[W]):
+class FetchingFormat[W](RegisteredFormat):
     """A format that looks up the schema id of each body that it reads. `W` is a parsed schema.
 
     A message is dead-lettered if its schema has an encryption rule, is invalid (with `fetches_schemas`), or is missing

@@ -6,7 +6,7 @@ A derived value does not count as set, so it is derived again when a value that 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from reliamq.settings.durations import DAY, TEN_YEARS, round_up
 from reliamq.settings.section import Section
@@ -17,8 +17,6 @@ DEFAULT_WINDOW = timedelta(days=14)
 PRODUCTION_KEEP = timedelta(days=3)
 """Covers a daily backup and a weekend, and fits into the default inbox window of a consumer without the profile."""
 PRODUCTION_EVERY = timedelta(seconds=15)
-
-SectionT = TypeVar("SectionT", bound=Section)
 
 
 def derive_sections(settings: Any, retry_period: timedelta = timedelta(0)) -> dict[str, Section]:
@@ -40,7 +38,7 @@ def derive_sections(settings: Any, retry_period: timedelta = timedelta(0)) -> di
     return {name: section for name, section in sections.items() if section is not getattr(settings, name)}
 
 
-def with_defaults(section: SectionT, **defaults: Any) -> SectionT:
+def with_defaults[SectionT: Section](section: SectionT, **defaults: Any) -> SectionT:
     """Return a section with these values for the settings that no source has set."""
     explicit = section.model_fields_set
     changes = {

@@ -217,14 +217,9 @@ def _find_hidden_cause(text: str, error: tomllib.TOMLDecodeError) -> str:
     if re.search(r"\r(?!\n)", text):
         return "; a line ends with a carriage return (CR) alone, so save the file with LF or CRLF line endings"
 
-    position = re.search(r"line (\d+), column (\d+)\)$", str(error))  # it has attributes only from Python 3.14
-    if position is None:
-        return ""
-
-    line = text.split("\n")[int(position[1]) - 1]
-    character = f"{line} "[int(position[2]) - 1]
+    character = f"{error.doc} "[error.pos]
     fix = _FIX_BY_CATEGORY.get(unicodedata.category(character))
-    if fix is None or character in " \t\r-":
+    if fix is None or character in " \t\r\n-":
         return ""
 
     name = unicodedata.name(character, "control character").lower()

@@ -14,9 +14,7 @@ __all__ = ["PagedDeadLetters"]
 class PagedDeadLetters(Protocol):
     """A `DeadLetters` that reads and deletes in pages. Without this protocol, reliamq reads everything with `find`."""
 
-    def scan(
-        self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    def scan(self, *, topic: str | None = None, group: str | None = None) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield the matching dead letters in any order, in non-empty pages of up to 500 (C5).
 
         Other callers may scan, add and remove concurrently. A dead letter that exists throughout the scan is yielded,

@@ -9,14 +9,12 @@ The API reference does not recognize these classes as dataclasses, so list their
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeVar, dataclass_transform
+from typing import dataclass_transform
 
 __all__ = ["value"]
 
-T = TypeVar("T")
-
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def value(cls: type[T]) -> type[T]:
+def value[T](cls: type[T]) -> type[T]:
     """Turn a class into a dataclass with slots that compares by value, and that type checkers treat as frozen."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
 
 import anyio
 
@@ -34,11 +34,10 @@ __all__ = [
     "require_database",
 ]
 
-T = TypeVar("T")
 
-InboxFactory: TypeAlias = "Callable[[AsyncEngine | None, Engine | None], TransactionGuard]"
+type InboxFactory = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
 """Creates the guard of one database from its async engine and, for handlers in threads, its sync engine."""
-OutboxOpener: TypeAlias = Callable[[], AbstractAsyncContextManager[OutboxClaims]]
+type OutboxOpener = Callable[[], AbstractAsyncContextManager[OutboxClaims]]
 
 
 class SessionSource(Protocol):
@@ -227,7 +226,7 @@ class Databases(ABC):
         """
 
     @abstractmethod
-    async def for_each(
+    async def for_each[T](
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
         """Call `work` with the engine of each outbox, concurrently.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TypeVar
 
 from sqlalchemy import Table
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -20,8 +19,6 @@ from reliamq.settings import TableSettings
 from reliamq.stores.history_tables import history_tables, is_unusable
 
 __all__ = ["HistoryTable", "unless_missing", "unless_unusable"]
-
-T = TypeVar("T")
 
 
 class HistoryTable:
@@ -39,7 +36,7 @@ class HistoryTable:
             yield connection
             await connection.run_sync(require_restored, *complete)
 
-    async def _write(self, work: Callable[[AsyncConnection], Awaitable[T]], *related: Table) -> T:
+    async def _write[T](self, work: Callable[[AsyncConnection], Awaitable[T]], *related: Table) -> T:
         """Run `work` in a transaction, and again after a race with another process.
 
         Raises:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import anyio
 
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from reliamq.stores.database import Database
 
 __all__ = ["SingleDatabase"]
-
-T = TypeVar("T")
 
 
 class SingleDatabase(Databases):
@@ -74,7 +72,7 @@ class SingleDatabase(Databases):
         _reject_tenant(tenant)
         return await self.main_engine("the outbox")
 
-    async def for_each(
+    async def for_each[T](
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
         return {None: await work(await self.main_engine(feature))}

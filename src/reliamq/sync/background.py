@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from reliamq.runtime.tasks import end_tasks
@@ -17,7 +17,6 @@ from reliamq.sync.resources import Resources
 
 __all__ = ["BackgroundLoop"]
 
-T = TypeVar("T")
 THREAD_EXIT_TIMEOUT_SECONDS = 5.0
 _loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
@@ -39,7 +38,7 @@ class BackgroundLoop:
         thread = self._thread
         return None if thread is None else thread.resources
 
-    def call(self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in the loop, and return its result. If the caller is interrupted, the work continues."""
         with self._lock:
             self._thread = self._thread or _LoopThread()
@@ -95,13 +94,13 @@ class _LoopThread(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        # Not asyncio.run: it starts a thread when it finishes, which Python 3.12 refuses during interpreter shutdown
+        # Not asyncio.run: it starts a thread when it finishes, which Python refuses during interpreter shutdown
         with closing(self.loop), ThreadPoolExecutor(thread_name_prefix=self.name) as executor:
             self.loop.set_default_executor(executor)
             self.loop.run_until_complete(self._serve())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
 
-    async def run_tracked(self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
+    async def run_tracked[T](self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
         """Run `work`, and make `stop` wait for it."""
         task = asyncio.current_task()
         self._calls.add(task)

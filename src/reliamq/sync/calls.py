@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from reliamq.app import Internals, Reliamq, Sessions, native_sync_transaction, sync_transaction
 from reliamq.handlers.connections import require_connection_name
@@ -32,9 +32,6 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 
 __all__ = ["close", "load_schemas", "publish", "transaction"]
 
-T = TypeVar("T")
-C = TypeVar("C")
-M = TypeVar("M")
 MIN_DEADLINE = timedelta(milliseconds=1)
 
 _background = BackgroundLoop()
@@ -44,7 +41,7 @@ if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(before=_background.pause, after_in_parent=_background.resume, after_in_child=_background.reset)
 
 
-def publish(
+def publish[M](
     app: Reliamq,
     topic: Topic[M],
     model: M,
@@ -89,7 +86,7 @@ def publish(
 @overload
 def transaction(app: Reliamq, *, tenant: str | None = None) -> AbstractContextManager[Session]: ...
 @overload
-def transaction(app: Reliamq, connection: type[C], *, tenant: str | None = None) -> AbstractContextManager[C]: ...
+def transaction[C](app: Reliamq, connection: type[C], *, tenant: str | None = None) -> AbstractContextManager[C]: ...
 @contextmanager
 def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | None = None) -> Iterator[Any]:
     """Open a transaction with a synchronous session, for `outbox.add(session, …)`.
@@ -117,7 +114,7 @@ def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | N
         yield session
 
 
-def _source(
+def _source[T](
     app: Reliamq, tenant: str | None, kind: type | None, ask: Callable[[Sessions], Coroutine[Any, Any, T]]
 ) -> T:
     """Return the source of a transaction, if possible without two thread switches to the background loop and back."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from reliamq.app import Internals, Reliamq, Sessions, databases_of, sessions_of
@@ -21,7 +21,6 @@ __all__ = ["Resources"]
 
 logger = logging.getLogger("reliamq.sync")
 
-T = TypeVar("T")
 ENGINE_TIMEOUT_SECONDS = 90.0
 """How long a transaction waits for its engine and tables. It is longer than SQLite's wait for the write lock."""
 
@@ -61,7 +60,7 @@ class Resources:
 
         return timedelta(seconds=time.monotonic() - started)
 
-    async def open_source(
+    async def open_source[T](
         self, app: Reliamq, kind: type | None, ask: Callable[[Sessions], Coroutine[Any, Any, T]]
     ) -> T:
         """Return the engine or the pool for a transaction.

@@ -170,5 +170,5 @@ def _for_json(value: object) -> object:
     """Return a JSON-safe form of a value, so that NaN or an unsupported key does not lose the log line."""
     try:
         return json.loads(json.dumps(value, default=str, allow_nan=False))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return str(value)

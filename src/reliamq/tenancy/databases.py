@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from sqlalchemy import Connection, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -41,7 +40,6 @@ from reliamq.topics.tenant import TENANT_HEADER
 __all__ = ["TenantDatabases"]
 
 logger = logging.getLogger("reliamq.tenants")
-T = TypeVar("T")
 
 CREATE_TIMEOUT_SECONDS = 60.0
 MAX_REPORTED_FAILURES = 5
@@ -121,7 +119,7 @@ class TenantDatabases(Databases):
                 await DatabaseMark(engine, self.settings).check_once()
         return engine
 
-    async def for_each(
+    async def for_each[T](
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
         async def run(tenant_db: TenantDatabase) -> T:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 import anyio
 from sqlalchemy import Table
@@ -23,7 +22,6 @@ from reliamq.tenancy.pools import DatabasePools
 __all__ = ["TENANT_TIMEOUT_SECONDS", "TenantDirectory", "for_each_tenant"]
 
 logger = logging.getLogger("reliamq.tenants")
-T = TypeVar("T")
 
 REFRESH_INTERVAL_SECONDS = 5.0
 """How often a relay or a worker lists the tenants."""
@@ -133,7 +131,7 @@ class TenantDirectory:
             await asyncio.gather(*(database.close() for database in databases))
 
 
-async def for_each_tenant(
+async def for_each_tenant[T](
     tenant_dbs: Iterable[TenantDatabase],
     work: Callable[[TenantDatabase], Awaitable[T]],
     *,

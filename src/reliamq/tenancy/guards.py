@@ -182,7 +182,7 @@ class _TenantInbox:
         probe = await self.check_available()
         try:
             yield await self._open_guard()
-        except (EffectBusy, asyncio.CancelledError):  # an attempt that times out is cancelled
+        except EffectBusy, asyncio.CancelledError:  # an attempt that times out is cancelled
             if self.probe is probe:
                 self.probe = None
             raise

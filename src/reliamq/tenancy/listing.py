@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import anyio.to_thread
 
@@ -17,7 +17,7 @@ from reliamq.spi.arguments import need
 
 __all__ = ["Tenants", "check_tenants", "list_tenants", "location_of"]
 
-Tenants: TypeAlias = Callable[[], Iterable[Tenant] | Awaitable[Iterable[Tenant]]]
+type Tenants = Callable[[], Iterable[Tenant] | Awaitable[Iterable[Tenant]]]
 LIST_TIMEOUT_SECONDS = 10.0
 
 
@@ -87,7 +87,7 @@ def location_of(tenant: Tenant, settings: Settings) -> Hashable:
     text = tenant.database or settings.database or ""
     try:
         url = parse_url(text)
-    except (ArgumentError, ValueError):  # reported later, for this tenant only
+    except ArgumentError, ValueError:  # reported later, for this tenant only
         return text, tenant.schema
 
     host = url.host or url.query.get("host")

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import pytest
@@ -38,7 +38,6 @@ from reliamq.spi import (
 __all__ = ["LEASE", "PATIENCE", "MakeBackend", "Stage", "promise"]
 
 MakeBackend = Callable[[], Backend]
-F = TypeVar("F", bound=Callable[..., object])
 
 LEASE = timedelta(seconds=0.6)
 """A short lease, for tests in which a lease expires."""
@@ -53,7 +52,7 @@ NO_LIMIT = 1 << 30
 MARKER = "promise(*numbers): the numbered promises that a test checks"
 
 
-def promise(*numbers: str) -> Callable[[F], F]:
+def promise[F: Callable[..., object]](*numbers: str) -> Callable[[F], F]:
     """Mark an async test with the promises that it checks, such as `C4`, and run it on the event loop."""
     config = getattr(pytest.mark, "_config", None)  # without the plugin, pytest has no public access to its settings
     if config and MARKER not in config.getini("markers"):

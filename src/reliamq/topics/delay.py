@@ -36,7 +36,7 @@ def delay_left(message: Message, now: float) -> timedelta | None:
         due = datetime.fromisoformat(message.headers[DUE_HEADER])
         left = due - datetime.fromtimestamp(now, UTC)
         requested = due - message.time
-    except (KeyError, TypeError, ValueError):  # ignore a header that reliamq did not write
+    except KeyError, TypeError, ValueError:  # ignore a header that reliamq did not write
         return None
 
     if left <= timedelta(0):

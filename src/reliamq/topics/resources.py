@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TypeAlias
 
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.sharing import Instance
@@ -15,7 +14,7 @@ from reliamq.topics.binding import TopicBinding
 
 __all__ = ["Resource", "Resources"]
 
-Resource: TypeAlias = Callable[[Settings, Clock], AbstractAsyncContextManager[object]]
+type Resource = Callable[[Settings, Clock], AbstractAsyncContextManager[object]]
 """Returns a context manager that stays entered while the topic is in use. An error on entry fails the startup.
 
 It is never entered twice at the same time. Another task may exit it, so it must run its own tasks with

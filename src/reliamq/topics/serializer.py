@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 __all__ = ["CustomSerializer", "ModelSerializer", "Serializer", "SerializerFactory"]
 
@@ -57,7 +57,7 @@ class ModelSerializer(Protocol):
         """
 
 
-SerializerFactory: TypeAlias = Callable[[type[Any]], ModelSerializer]
+type SerializerFactory = Callable[[type[Any]], ModelSerializer]
 """Creates the serializer for one model class. It is called once for each model of the topic."""
 
 

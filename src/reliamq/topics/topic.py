@@ -7,7 +7,7 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
+from typing import Any, Protocol, Unpack, get_args, overload
 
 from reliamq.runtime.unprotected import DIRECT_PUBLISH, warn_if_transactional
 from reliamq.spi import (
@@ -39,13 +39,11 @@ from reliamq.topics.options import (
 )
 from reliamq.topics.reading.reader import Reader
 from reliamq.topics.serializer import Serializer
-from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
+from reliamq.topics.typed import Key, Unknown as Unknown, WithSource
 from reliamq.topics.versions import Upcast, check_type, type_name
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
-M = TypeVar("M")
-U = TypeVar("U", bound=Upcast)
 DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
@@ -66,7 +64,7 @@ class PublishCall(Protocol):
     def __call__(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]: ...
 
 
-class Topic(Generic[M]):
+class Topic[M]:
     """A named stream of messages.
 
     Args:
@@ -104,23 +102,58 @@ class Topic(Generic[M]):
     """
 
     # The overloads are for type checkers; see reliamq.topics.typed
-    # fmt: off
     @overload
-    def __init__(self: Topic[A | B], name: str, a: type[A], b: type[B], /, *,
-                 key: Key[A | B] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    def __init__[A, B](
+        self: Topic[A | B],
+        name: str,
+        a: type[A],
+        b: type[B],
+        /,
+        *,
+        key: Key[A | B] | None = None,
+        **rest: Unpack[WithSource],
+    ) -> None: ...
     @overload
-    def __init__(self: Topic[A | B | C], name: str, a: type[A], b: type[B], c: type[C], /, *,
-                 key: Key[A | B | C] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    def __init__[A, B, C](
+        self: Topic[A | B | C],
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        /,
+        *,
+        key: Key[A | B | C] | None = None,
+        **rest: Unpack[WithSource],
+    ) -> None: ...
     @overload
-    def __init__(self: Topic[A | B | C | D], name: str, a: type[A], b: type[B], c: type[C], d: type[D], /, *,
-                 key: Key[A | B | C | D] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    def __init__[A, B, C, D](
+        self: Topic[A | B | C | D],
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        d: type[D],
+        /,
+        *,
+        key: Key[A | B | C | D] | None = None,
+        **rest: Unpack[WithSource],
+    ) -> None: ...
     @overload
-    def __init__(self: Topic[A | B | C | D | E], name: str, a: type[A], b: type[B], c: type[C], d: type[D], e: type[E],
-                 /, *, key: Key[A | B | C | D | E] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    def __init__[A, B, C, D, E](
+        self: Topic[A | B | C | D | E],
+        name: str,
+        a: type[A],
+        b: type[B],
+        c: type[C],
+        d: type[D],
+        e: type[E],
+        /,
+        *,
+        key: Key[A | B | C | D | E] | None = None,
+        **rest: Unpack[WithSource],
+    ) -> None: ...
     @overload
-    def __init__(self, name: str, *models: type[M],
-                 key: Key[M] | None = None, **rest: Unpack[WithSource]) -> None: ...
-    # fmt: on
+    def __init__(self, name: str, *models: type[M], key: Key[M] | None = None, **rest: Unpack[WithSource]) -> None: ...
 
     def __init__(
         self,
@@ -260,7 +293,7 @@ class Topic(Generic[M]):
             message = self.codec.to_readable(message)
         return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
 
-    def upcast(self, type: str | builtins.type[M]) -> Callable[[U], U]:
+    def upcast[U: Upcast](self, type: str | builtins.type[M]) -> Callable[[U], U]:
         """Register the decorated function to migrate messages of a type before they are validated.
 
         The function receives the JSON body of every message of that type, old or new, as a dict. It returns the dict

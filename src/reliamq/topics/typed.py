@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Literal, TypeAlias, TypedDict, TypeVar
+from typing import Literal, TypedDict
 from uuid import UUID
 
 from reliamq.spi import Durability, GroupSpec
@@ -17,14 +17,9 @@ from reliamq.topics.external import CloudEvents, Plain
 from reliamq.topics.options import ClaimCheckOption, EncryptionOption, SerializerOption
 from reliamq.topics.serializer import Serializer
 
-__all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
+__all__ = ["Key", "TopicOptions", "Unknown", "WithSource"]
 
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
-E = TypeVar("E")
-Key: TypeAlias = Callable[[A], str | bytes | int | UUID | None]
+type Key[A] = Callable[[A], str | bytes | int | UUID | None]
 Unknown = Literal["wait", "give way", "pass"]
 
 

@@ -6,7 +6,7 @@ import builtins
 import inspect
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -19,7 +19,6 @@ __all__ = ["TYPE_CHARACTERS", "Upcast", "Upcasts", "check_type", "message", "typ
 
 TYPE_CHARACTERS = 255  # the width of the outbox column
 
-M = TypeVar("M")
 Upcast = Callable[[dict[str, Any]], dict[str, Any] | tuple[str | type[Any], dict[str, Any]]]
 """Takes the JSON body of a message. Returns the body for the current model, or a new type and its body."""
 
@@ -39,7 +38,7 @@ def check_type(what: str, name: object) -> None:
     need(is_valid, what, f"1 to {TYPE_CHARACTERS} printable characters", name)
 
 
-def message(*, type: str) -> Callable[[builtins.type[M]], builtins.type[M]]:
+def message[M](*, type: str) -> Callable[[builtins.type[M]], builtins.type[M]]:
     """Give the decorated model a message type that does not change when the class is renamed.
 
     On a dataclass, put it above `@dataclass`.

@@ -7,7 +7,7 @@ import contextvars
 import logging
 from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -17,7 +17,6 @@ from reliamq.runtime.tasks import end_tasks, run_shielded
 __all__ = ["BackgroundTasks", "describe_cause", "with_grace_period", "with_timeout"]
 
 logger = logging.getLogger("reliamq.ui")
-T = TypeVar("T")
 
 CLOSE_SECONDS = 20.0  # a cancelled replay still deletes the dead letters that it has sent
 TIMEOUT_SECONDS = 60.0
@@ -51,7 +50,7 @@ class BackgroundTasks:
         await end_tasks(set(self._tasks))
 
 
-async def with_grace_period(work: Awaitable[T]) -> T:
+async def with_grace_period[T](work: Awaitable[T]) -> T:
     """Await a database call. If the caller is cancelled, the call gets three more seconds before it is cancelled."""
     # Cancelling aiosqlite while it connects or closes leaks a thread or a task
     task = asyncio.ensure_future(work)
@@ -63,7 +62,7 @@ async def with_grace_period(work: Awaitable[T]) -> T:
         raise
 
 
-async def with_timeout(work: Awaitable[T]) -> T:
+async def with_timeout[T](work: Awaitable[T]) -> T:
     """Like `with_grace_period`, but raise TimeoutError after a minute, because a server may never respond."""
     with anyio.move_on_after(TIMEOUT_SECONDS):
         return await with_grace_period(work)

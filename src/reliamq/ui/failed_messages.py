@@ -43,7 +43,7 @@ class FailedMessages(Protocol):
 
     is_truncated: bool
 
-    def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
+    def scan(self) -> AsyncGenerator[Sequence[FailedMessage]]:
         """Yield all messages in pages, in any order. A message that failed twice may appear twice."""
         ...
 
@@ -70,7 +70,7 @@ class _DeadLetters:
         self._to_group = to_group
         self._allow_repeats = allow_repeats
 
-    async def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
+    async def scan(self) -> AsyncGenerator[Sequence[FailedMessage]]:
         async with aclosing(self._queue.scan()) as pages:
             async for page in pages:
                 yield [FailedMessage(record) for record in page]
@@ -92,7 +92,7 @@ class _ParkedRows:
         self._app = app
         self.is_truncated = False
 
-    async def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
+    async def scan(self) -> AsyncGenerator[Sequence[FailedMessage]]:
         for tenant in await tenant_names(self._app):
             rows = await with_timeout(ParkedMessages(self._app, tenant).oldest(MAX_PARKED_ROWS))
             self.is_truncated |= len(rows) == MAX_PARKED_ROWS

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -46,7 +46,6 @@ from reliamq.ui.system.results import DataLoss, ServiceProblem
 
 __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 
-T = TypeVar("T")
 
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
@@ -380,7 +379,7 @@ class OverviewPoller:
             return total_status(result)
         return None
 
-    def _latest(self, label: str, kind: type[T]) -> T | None:
+    def _latest[T](self, label: str, kind: type[T]) -> T | None:
         """Return the result of a source, or None if it has failed or has not responded yet."""
         result = self._results.get(label)
         return result if isinstance(result, kind) else None

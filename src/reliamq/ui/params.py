@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 from urllib.parse import parse_qsl
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -25,10 +25,6 @@ class Params(BaseModel):
     max_body_bytes: ClassVar[int] = MAX_BODY_BYTES
 
 
-P = TypeVar("P", bound=Params)
-T = TypeVar("T")
-
-
 def wants_json(request: Request) -> bool:
     accepted = request.headers.get("accept", "")
     return request.query_params.get("format") == "json" or ("json" in accepted and "text/html" not in accepted)
@@ -39,7 +35,7 @@ def is_from_browser(request: Request) -> bool:
     return "text/html" in request.headers.get("accept", "") and not wants_json(request)
 
 
-async def parse_params(request: Request, model: type[P]) -> P:
+async def parse_params[P: Params](request: Request, model: type[P]) -> P:
     """Validate the parameters of a request. Raise an HTTPException that names the invalid ones."""
     values = _pairs_to_dict(request.query_params.multi_items()) | await _parse_body(request, model.max_body_bytes)
     values.pop("format", None)
@@ -66,7 +62,7 @@ async def _parse_body(request: Request, max_bytes: int) -> dict[str, Any]:
         if body.lstrip().startswith(b"{"):
             return dict(json.loads(body))
         return _pairs_to_dict(parse_qsl(body.decode(), keep_blank_values=True))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise HTTPException(400, "Nothing was done: the request is neither a form nor a JSON object.") from None
 
 
@@ -81,7 +77,7 @@ def _pairs_to_dict(pairs: list[tuple[str, str]]) -> dict[str, Any]:
     return values
 
 
-def paginate(items: list[T], page: int, size: int) -> tuple[list[T], int, int]:
+def paginate[T](items: list[T], page: int, size: int) -> tuple[list[T], int, int]:
     """Return the items of a page, its number and the number of pages. A page after the last one selects the last."""
     pages = max(1, math.ceil(len(items) / size))
     page = min(page, pages)

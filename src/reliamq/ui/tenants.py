@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TypeVar
 
 import anyio
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -16,7 +15,6 @@ from reliamq.ui.failed_messages import tenant_names
 
 __all__ = ["read_concurrently", "read_databases", "read_outboxes", "select_tenants"]
 
-T = TypeVar("T")
 
 MAX_CONCURRENT_QUERIES = 8
 
@@ -29,7 +27,7 @@ async def select_tenants(app: Reliamq, name: str) -> Sequence[str | None]:
     return [name] if name else tenants
 
 
-async def read_outboxes(
+async def read_outboxes[T](
     app: Reliamq, tenants: Collection[str | None], read: Callable[[AsyncConnection], Awaitable[T]]
 ) -> tuple[dict[str | None, T], list[str]]:
     """Return the result of `read` by tenant, and an error message for each outbox that could not be read."""
@@ -41,7 +39,7 @@ async def read_outboxes(
     return await read_databases(app, tenants, connect_and_read, "The outbox")
 
 
-async def read_databases(
+async def read_databases[T](
     app: Reliamq, tenants: Collection[str | None], read: Callable[[AsyncEngine, str | None], Awaitable[T]], subject: str
 ) -> tuple[dict[str | None, T], list[str]]:
     """Like `read_outboxes`, but call `read` with the engine and the tenant, and begin each error with `subject`."""
@@ -57,7 +55,7 @@ async def read_databases(
     return results, troubles
 
 
-async def read_concurrently(names: Mapping[T, str], read: Callable[[T], Awaitable[None]]) -> list[str]:
+async def read_concurrently[T](names: Mapping[T, str], read: Callable[[T], Awaitable[None]]) -> list[str]:
     """Call `read` for each key of `names`, and return a message that begins with its name for each call that fails."""
     troubles: list[str] = []
     slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)

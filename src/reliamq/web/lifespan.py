@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import anyio
 
@@ -26,7 +26,6 @@ __all__ = ["LifespanRunner", "Where"]
 
 logger = logging.getLogger("reliamq.web")
 
-T = TypeVar("T")
 Where = Literal["here", "apart"]
 """Where a worker or a relay runs: in the web server's process (`"here"`), or in a separate process (`"apart"`)."""
 Service = Callable[[anyio.Event], Awaitable[None]]
@@ -101,7 +100,7 @@ class LifespanRunner:
                 await stack.enter_async_context(_run_in_background("worker", app.run_worker))
             yield
 
-    def provide_state(self, state_type: type[T], open_state: Callable[[], AbstractAsyncContextManager[T]]) -> None:
+    def provide_state[T](self, state_type: type[T], open_state: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         """Provide the web application's lifespan state to handlers.
 
         Args:

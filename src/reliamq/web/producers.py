@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -17,12 +17,8 @@ from reliamq.topics import DEFAULT_DEADLINE, Topic
 
 __all__ = ["Outbox", "Publisher", "SyncOutbox"]
 
-M = TypeVar("M")
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def _bind_session(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
+def _bind_session[**P, R](function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
     @wraps(function)
     def method(self: _Adding, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return function(self.session, *args, **kwargs)
@@ -69,7 +65,7 @@ class Publisher:
     def __init__(self, tenant: str | None = None) -> None:
         self.tenant = tenant
 
-    async def publish(
+    async def publish[M](
         self,
         topic: Topic[M],
         model: M,

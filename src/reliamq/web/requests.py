@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -17,7 +17,7 @@ from reliamq.spi.arguments import need
 
 __all__ = ["RequestResources", "TenantOf"]
 
-TenantOf: TypeAlias = Callable[[Any], str | Awaitable[str]]
+type TenantOf = Callable[[Any], str | Awaitable[str]]
 """A sync or async function that takes a request and returns the name of its tenant. It runs in the event loop."""
 
 SESSION_TYPE_KEY = "reliamq.session"  # in the ASGI scope of a request

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import TypeVar
 
 from aiokafka import errors
 from aiokafka.errors import KafkaError
@@ -28,7 +27,6 @@ from reliamq_kafka.wire.progress import anchor_of
 
 __all__ = ["audit"]
 
-T = TypeVar("T")
 OFFSETS_TOPIC = "__consumer_offsets"
 NOT_PERMITTED = (
     errors.TopicAuthorizationFailedError,
@@ -73,7 +71,7 @@ class _Auditor:
         self._replica_brokers: set[int] = set()  # the brokers that hold replicas, whether or not they are running
         self._metadata_deadline = time.monotonic() + METADATA_DELAY_SECONDS
 
-    async def _read(
+    async def _read[T](
         self,
         request: Awaitable[T],
         subject: str,

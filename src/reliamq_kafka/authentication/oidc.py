@@ -96,7 +96,7 @@ def _post(
 def _parse_object(content: bytearray) -> Mapping[str, object]:
     try:
         parsed = json.loads(content)
-    except (ValueError, RecursionError):  # such as the error page of a gateway
+    except ValueError, RecursionError:  # such as the error page of a gateway
         return {}
     return parsed if isinstance(parsed, dict) else {}
 

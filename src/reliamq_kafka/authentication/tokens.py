@@ -13,5 +13,5 @@ def expiry_of(token: str) -> float | None:
     try:
         _, claims, _ = token.split(".")
         return float(json.loads(base64.urlsafe_b64decode(f"{claims}=="))["exp"])
-    except (ValueError, TypeError, KeyError, OverflowError):
+    except ValueError, TypeError, KeyError, OverflowError:
         return None

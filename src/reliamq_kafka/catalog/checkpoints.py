@@ -195,7 +195,7 @@ class KafkaCheckpoints:
 
         try:
             data = await admin.read_batches(self._log, anchor.offset, PAGE_BYTES)
-        except (KafkaError, OSError):  # for example, the leader has changed; a lasting error is raised by the lookup
+        except KafkaError, OSError:  # for example, the leader has changed; a lasting error is raised by the lookup
             return False
 
         last = last_anchor(data)

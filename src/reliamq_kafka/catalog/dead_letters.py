@@ -84,7 +84,7 @@ class KafkaDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield the dead letters that match, newest first; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with aclosing(self._latest(topic, group, None)) as pages:
             async for rows in pages:
@@ -93,7 +93,7 @@ class KafkaDeadLetters:
 
     async def _latest(
         self, topic: str | None, group: str | None, message_id: str | None
-    ) -> AsyncGenerator[Sequence[Row], None]:
+    ) -> AsyncGenerator[Sequence[Row]]:
         """Yield the row of the latest dead letter of each matching message, newest first."""
         seen = set[Identity]()
         async with aclosing(self._table.newest_first()) as pages:

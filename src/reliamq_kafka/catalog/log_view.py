@@ -10,7 +10,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
@@ -142,11 +141,8 @@ async def fetch_batches(admin: Admin, log: Log, offset: int, max_bytes: int) -> 
     return data
 
 
-View = TypeVar("View", bound=LogView)
-
-
 @contextmanager
-def resuming(interrupted: list[View], view: View) -> Iterator[View]:
+def resuming[View: LogView](interrupted: list[View], view: View) -> Iterator[View]:
     """Provide one of the `interrupted` views, or else the given one. Add it to them if its first read does not finish.
 
     A reader is closed after a timeout, so a log that takes longer than one timeout could otherwise never be read.

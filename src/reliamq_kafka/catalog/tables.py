@@ -95,7 +95,7 @@ class Table:
         if (log := await self._find_log(timeout)) is not None:
             await self._read_between(log, log.first, log.end, on_row)
 
-    async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
+    async def newest_first(self) -> AsyncGenerator[Sequence[Row]]:
         """Yield the rows in pages, newest first, keeping only one page and the keys in memory. Raises as `read`."""
         # Going backward, the first record seen for a key decides, so rows can be yielded before the whole log is read.
         seen = set[bytes]()

@@ -90,7 +90,7 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
             return record, position
         try:
             return message_of(self._topic, record.key, record.value, record.headers), position
-        except (KeyError, ValueError):  # an undecodable record is delivered as it is (C11)
+        except KeyError, ValueError:  # an undecodable record is delivered as it is (C11)
             message = foreign_message(self._topic, position, "kafka", record.value or b"", readable(record.headers))
             return replace(message, key=record.key, time=time_of(record.timestamp)), position
 
@@ -216,7 +216,7 @@ async def _check_acls(admin: Admin, settings: KafkaSettings, topic: str, group: 
                 admin.describe_access([topic, DEAD_LETTERS_TOPIC, DELAYS_TOPIC]),
                 map_concurrently(admin.group_operations, (group, DELAYS_TOPIC)),
             )
-    except (KafkaError, OSError, BrokerUnavailable):  # the consumer waits for the cluster anyway
+    except KafkaError, OSError, BrokerUnavailable:  # the consumer waits for the cluster anyway
         return
 
     def missing_on(name: str, *needed: str) -> list[MissingAcl]:

@@ -132,7 +132,7 @@ def attempts_of(headers: Sequence[tuple[str, bytes]], group: str) -> Attempts:
     try:
         values = _decode(headers)
         return Attempts(failures=int(values[FAILURES]), crashes=int(values[CRASHES]))
-    except (KeyError, ValueError):  # an external producer uses a header with the same name
+    except KeyError, ValueError:  # an external producer uses a header with the same name
         return NONE
 
 

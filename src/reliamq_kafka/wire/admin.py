@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from itertools import chain
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from aiokafka import TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
@@ -69,8 +69,6 @@ from reliamq_kafka.wire.slow_requests import SlowRequests
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _OffsetReplies = dict[tuple[str, int], tuple[int, int]]
 """The error code and the offset, by topic and partition."""
 RETRY_BACKOFF_SECONDS = 0.2
@@ -116,7 +114,7 @@ class Broker:
     rack: str | None  # None if `broker.rack` is not configured
 
 
-def _with_retries(
+def _with_retries[**P, T](
     method: Callable[Concatenate[Admin, P], Awaitable[T]],
 ) -> Callable[Concatenate[Admin, P], Awaitable[T]]:
     """Make a method of `Admin` retry network errors and retriable Kafka errors for up to 30 seconds."""
@@ -162,7 +160,9 @@ class Admin:
         connections = client_of(self._client)
         return await connections.send(connections.get_random_node() if broker is None else broker, request)
 
-    async def _combined(self, read: Callable[..., Awaitable[T]], items: Iterable[Hashable], *arguments: Hashable) -> T:
+    async def _combined[T](
+        self, read: Callable[..., Awaitable[T]], items: Iterable[Hashable], *arguments: Hashable
+    ) -> T:
         """Return `read(items, *arguments)`, with the items of all concurrent calls that have the same arguments."""
         (result,) = await self._combiner.call((read, arguments), items)
         return cast(T, result)

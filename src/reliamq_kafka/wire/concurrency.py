@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar, cast
+from typing import cast
 
 from reliamq.runtime.tasks import run_concurrently
 
 __all__ = ["MAX_CONCURRENCY", "MAX_READS", "both", "map_concurrently"]
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-Other = TypeVar("Other")
 MAX_CONCURRENCY = 8
 MAX_READS = 256
 """The limit for calls that only read. The admin client combines most of their requests."""
 
 
-async def map_concurrently(
+async def map_concurrently[Item, Result](
     function: Callable[[Item], Awaitable[Result]], items: Iterable[Item], limit: int = MAX_CONCURRENCY
 ) -> list[Result]:
     """Return the results in the order of the items. The first exception cancels the other calls and is raised."""
@@ -31,6 +28,6 @@ async def map_concurrently(
     return await run_concurrently(map(call, items))
 
 
-async def both(first: Awaitable[Result], second: Awaitable[Other]) -> tuple[Result, Other]:
+async def both[Result, Other](first: Awaitable[Result], second: Awaitable[Other]) -> tuple[Result, Other]:
     """Return both results. The first exception cancels the other call and is raised."""
     return cast("tuple[Result, Other]", tuple(await run_concurrently([first, second])))

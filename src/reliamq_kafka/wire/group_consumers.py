@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import aiokafka
 from aiokafka import TopicPartition
@@ -33,7 +33,6 @@ __all__ = [
     "pause_and_resume",
 ]
 
-T = TypeVar("T")
 HEARTBEATS_PER_SESSION = 20
 STOP_SECONDS = 0.5
 """How long a consumer may take to stop before an explicit LeaveGroup request is sent."""
@@ -153,7 +152,7 @@ def pause_and_resume(consumer: Consumer, topic: str, should_fetch: Mapping[int, 
     return not consumer.paused() <= paused
 
 
-async def call_with_timeout(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:
+async def call_with_timeout[T](settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:
     """Await a call of a consumer in `group`, and raise `BrokerUnavailable` if it outlasts any normal rebalance.
 
     After that error or a cancellation, the consumer must not be used again.

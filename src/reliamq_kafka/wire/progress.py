@@ -166,7 +166,7 @@ def decode(offset: int, metadata: str) -> PartitionProgress | None:
         return PartitionProgress(
             offset, offset + known, offset + limit, unfinished, attempts, written_at, _anchor(runs)
         )
-    except (ValueError, TypeError, zlib.error):
+    except ValueError, TypeError, zlib.error:
         return None
 
 

@@ -220,5 +220,5 @@ def time_of(milliseconds: int) -> datetime:
     """Convert a record's timestamp to a datetime, clamped to the years 1970 to 9999."""
     try:  # external producers may send any number
         return datetime.fromtimestamp(max(0, milliseconds) / 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return LATEST

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from shlex import quote
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
@@ -33,7 +33,6 @@ from reliamq_rabbitmq.wire.connection import version_of
 
 __all__ = ["AuditResult", "audit"]
 
-T = TypeVar("T")
 REFUSED_LOOKUP_FIX = "Give this user access to the management API, or run the audit as the user that declares."
 RECHECK_DELAY_SECONDS = 0.5
 STREAM_QUEUE_REQUIRED_SINCE = (3, 12)
@@ -118,7 +117,7 @@ class _AuditRun:
 
     # --- the management API ----------------------------------------------------------------------------------------
 
-    async def _fetch(self, request: Callable[[ManagementClient], Awaitable[T]], subject: str) -> T | None:
+    async def _fetch[T](self, request: Callable[[ManagementClient], Awaitable[T]], subject: str) -> T | None:
         """Run a request against the management API. If it fails, record `subject` as unseen and return None."""
         try:
             if isinstance(self._management, ManagementError):
@@ -223,7 +222,9 @@ class _AuditRun:
         observed = {quote(name): await probe(self._connection, self._settings, name, arguments) for name in queues}
         checker.check_probed_queues(audit, observed)
 
-    async def _look_up(self, audit: Audit, subject: str, lookup: Awaitable[T], *, is_listed: bool = False) -> T | None:
+    async def _look_up[T](
+        self, audit: Audit, subject: str, lookup: Awaitable[T], *, is_listed: bool = False
+    ) -> T | None:
         """Run a lookup. If it is refused, return None, and report that unless the management API lists the subject."""
         result = await unless_refused(lookup)
         if result is None and not is_listed:

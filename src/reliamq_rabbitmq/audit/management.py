@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from http import HTTPStatus
 from shlex import quote as shell_quote
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import httpx
@@ -37,7 +37,6 @@ __all__ = [
     "open_management",
 ]
 
-T = TypeVar("T")
 PAGE_SIZE = 500
 MAX_PATTERN_LENGTH = 3000
 """Keeps a URL well below the limits of servers. Each request scans the whole virtual host, so there should be few."""
@@ -245,7 +244,7 @@ class ManagementClient:
         return ManagementError(f"{detail} for user {user}", f"Correct the credentials, or: rabbitmqctl {command}")
 
 
-def _parse(kind: type[T], data: Any) -> T:
+def _parse[T](kind: type[T], data: Any) -> T:
     try:
         return TypeAdapter(kind).validate_python(data)
     except ValidationError as error:
@@ -257,7 +256,7 @@ def _parse(kind: type[T], data: Any) -> T:
 def _reason(response: httpx.Response) -> str:
     try:
         return str(response.json()["reason"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return response.reason_phrase
 
 

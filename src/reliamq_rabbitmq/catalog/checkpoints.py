@@ -10,7 +10,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TypeVar
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
@@ -27,7 +26,6 @@ from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, expired_marker, open
 
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 
-T = TypeVar("T")
 TEXT = media_type("text/plain")
 NO_HEADERS = header_table(())
 READ_TIMEOUT_FACTOR = 3
@@ -51,9 +49,9 @@ class RabbitmqCheckpoints:
 
     async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
         """Store a checkpoint for each (topic, group) as durably as messages. A higher stored value stays."""
-        await self._for_each(groups, partial(self._write, value=value))
+        await self._for_each(groups, partial(self._write_checkpoint, value=value))
 
-    async def _for_each(
+    async def _for_each[T](
         self, groups: Sequence[tuple[str, str]], operation: Callable[[Channel, str], Awaitable[T]]
     ) -> list[T]:
         queues = [checkpoint_queue(topic, group) for topic, group in groups]
@@ -89,7 +87,7 @@ class RabbitmqCheckpoints:
 
         return _value_of(ordered[-1]) if ordered else 0
 
-    async def _write(self, writer: Channel, queue: str, *, value: int) -> None:
+    async def _write_checkpoint(self, writer: Channel, queue: str, *, value: int) -> None:
         await self._store(writer, Outgoing(DEFAULT_EXCHANGE, queue, TEXT, NO_HEADERS, b"%d" % value))
 
     async def _store(self, writer: Channel, record: Outgoing) -> None:

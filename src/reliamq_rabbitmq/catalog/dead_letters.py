@@ -112,7 +112,7 @@ class RabbitmqDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with self._reading() as journal, aclosing(_keyed_pages(journal)) as pages:
             async for page in pages:
@@ -155,7 +155,7 @@ class RabbitmqDeadLetters:
                 yield journal
 
 
-async def _keyed_pages(journal: SegmentedJournal) -> AsyncGenerator[Sequence[tuple[_Key, Received]], None]:
+async def _keyed_pages(journal: SegmentedJournal) -> AsyncGenerator[Sequence[tuple[_Key, Received]]]:
     """Yield all dead letters with their keys, page by page."""
     unrecognized = 0
     async with aclosing(journal.pages()) as pages:
@@ -275,7 +275,7 @@ def _key_of_delivery(received: Received) -> _Key | None:
 def _fingerprint_of(received: Received) -> str | None:
     try:
         return fingerprint_of(decode_message("", received.content_type, received.body, received.headers))
-    except (KeyError, ValueError):  # reliamq did not write it, which `_keyed_pages` reports
+    except KeyError, ValueError:  # reliamq did not write it, which `_keyed_pages` reports
         return None
 
 

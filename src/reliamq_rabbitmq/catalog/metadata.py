@@ -22,7 +22,6 @@ from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
@@ -41,7 +40,6 @@ from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["RabbitmqMetadata", "open_metadata"]
 
-T = TypeVar("T")
 
 TOKEN_HEADER = "reliamq-token"  # noqa: S105  # a header's name
 """A random value by which a process recognizes the record that it has published."""
@@ -289,7 +287,7 @@ class RabbitmqMetadata:
         async with self._connected("deleting from the metadata") as connection:
             await self._run(connection, remove, lambda snapshot: name not in snapshot.entries)
 
-    async def _run(
+    async def _run[T](
         self, connection: Connection, operation: Callable[[_Session], Awaitable[T]], accepts_reply: ReplyFilter
     ) -> T | None:
         """Run an operation as the active consumer, or on a reply. Return None if the queue does not exist."""

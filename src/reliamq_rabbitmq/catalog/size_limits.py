@@ -55,7 +55,7 @@ class SizeLimitCache:
                 return await self._look_up_once(connection, topic)
         except NotPermitted as error:
             return Rejection("", RejectionReason.REFUSED, f"topic '{topic}' cannot be declared again: {error}", error)
-        except (ConfigurationError, UnicodeEncodeError):  # a topic with an invalid name cannot exist
+        except ConfigurationError, UnicodeEncodeError:  # a topic with an invalid name cannot exist
             return None
         except (*CLIENT_ERRORS, BrokerUnavailable, ValueError, KeyError) as error:
             cause = permission_error(self._settings, str(error)) or error

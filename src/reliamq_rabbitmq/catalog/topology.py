@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.base import Frame
@@ -54,7 +54,6 @@ ABSENT_EXCHANGE = "reliamq.absent/"
 """An exchange that never exists, and on which a worker has write permission."""
 CONFIGURE_ONLY_LOOKUPS = {(4, 2, 6), (4, 3, 0)}
 """The versions in which a passive declare needs the configure permission."""
-T = TypeVar("T")
 
 
 class Topology:
@@ -268,7 +267,7 @@ async def open_topology(connection: Connection, settings: RabbitmqSettings) -> A
         await close_channel(topology.channel)
 
 
-async def unless_refused(lookup: Awaitable[T]) -> T | None:
+async def unless_refused[T](lookup: Awaitable[T]) -> T | None:
     """Return the result of a lookup, or None if this user may not see the queue or exchange.
 
     From RabbitMQ 4.2.6 on, a passive declare needs a permission on the name. A publisher has none on a topic's groups.

@@ -377,7 +377,7 @@ class Partition:
         topic = self._context.topic
         try:
             return decode_message(topic, received.content_type, received.body, received.headers)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             position = f"{self.number}/{fingerprint(received)}"
             return foreign_message(topic, position, "rabbitmq", received.body, display_headers(received.headers))
 
@@ -392,7 +392,7 @@ class Partition:
         Raises:
             LedgerWriteError: The broker did not confirm the attempts. Any other error means that the partition is lost.
         """
-        writing = asyncio.ensure_future(self._write())
+        writing = asyncio.ensure_future(self._write_pending())
         self._writes.add(writing)  # the event loop keeps only a weak reference
         writing.add_done_callback(self._finish_write)
         await asyncio.shield(writing)
@@ -402,7 +402,7 @@ class Partition:
         if not writing.cancelled():
             writing.exception()  # if the caller was cancelled, `hold` still notices that the partition is lost
 
-    async def _write(self) -> None:
+    async def _write_pending(self) -> None:
         async with self._write_lock:
             window = self.window
             if window is None:

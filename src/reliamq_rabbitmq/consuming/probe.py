@@ -61,9 +61,9 @@ class Probe:
             if await context.writer.is_blocked():
                 self._pass()
             else:
-                await self._write(context, min(partitions, default=0))
+                await self._write_marker(context, min(partitions, default=0))
 
-    async def _write(self, context: ConsumerContext, partition: int) -> None:
+    async def _write_marker(self, context: ConsumerContext, partition: int) -> None:
         started_at = time.monotonic()
         record = expired_marker(context.ledger(partition))
         writing = asyncio.create_task(context.writer.publish([record], deadline=started_at + MAX_WAIT_SECONDS))

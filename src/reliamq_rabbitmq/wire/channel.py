@@ -243,7 +243,7 @@ class Channel(ClientChannel):
         try:
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
                 async with self._write_lock:
-                    await self._write(batch, pending)
+                    await self._write_batch(batch, pending)
                 if pending.left:
                     await self._wait_for_confirms(pending)
                 if not pending.left:
@@ -262,7 +262,7 @@ class Channel(ClientChannel):
             if self.silent_seconds >= SILENT_SECONDS and not await self.is_blocked():
                 return
 
-    async def _write(self, batch: Sequence[Outgoing], pending: _PendingBatch) -> None:
+    async def _write_batch(self, batch: Sequence[Outgoing], pending: _PendingBatch) -> None:
         """Write as much of a batch as the channel accepts. The results are collected in `pending`."""
         start = 0
         try:
@@ -549,9 +549,6 @@ class Channel(ClientChannel):
             seconds = int(timeout[1]) / 1000
             self.lost += f"; set 'ack_timeout_seconds' to {seconds:g}, or raise the broker's consumer_timeout"
 
-        if self.write_queue.full():  # aiormq then drops its reply, and the broker never frees the channel's number
-            reply = ChannelFrame.marshall(self.number, [commands.Channel.CloseOk()])
-            self.connection.create_task(self.write_queue.put(reply))
         await super()._on_close_frame(frame)
 
     def _handle_closed(self, closing: asyncio.Future[Any]) -> None:

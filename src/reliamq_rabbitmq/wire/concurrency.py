@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from reliamq.runtime.tasks import gather_all, gather_results, run_shielded
 from reliamq_rabbitmq.wire.client import Connection
 
 __all__ = ["map_concurrently"]
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 MAX_OPERATIONS = 8
 CHANNELS_PER_OPERATION = 4
@@ -23,7 +20,7 @@ concurrency would only make them hold the topics' locks for longer, until others
 """
 
 
-async def map_concurrently(
+async def map_concurrently[Item, Result](
     connection: Connection, operation: Callable[[Item], Awaitable[Result]], items: Sequence[Item]
 ) -> list[Result]:
     """Return the operation's result for each item, in order. After an error, only the running operations finish."""

@@ -11,7 +11,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from aiormq.exceptions import AMQPError
 from pamqp.base import Frame
@@ -66,10 +66,9 @@ LIMIT_FIX = (
     "raise that limit (for a virtual host, max-queues of rabbitmqctl set_vhost_limits), or remove unused groups; "
     "each partition of a group needs two queues"
 )
-T = TypeVar("T")
 
 
-async def await_reply(
+async def await_reply[T](
     awaitable: Awaitable[T], seconds: float | None, progress_at: Callable[[], float] | None = None
 ) -> T:
     """Await a client request with a timeout, and return the broker's reply. The client's errors pass through.

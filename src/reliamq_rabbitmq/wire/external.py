@@ -90,7 +90,7 @@ def _binary_event(raw: Message, received: Received) -> Message | None:
     headers = {_normalize_prefix(name): value for name, value in received.headers.items()}
     try:
         event = decode_message(raw.topic, received.content_type, received.body, headers)
-    except (KeyError, ValueError):  # it may be a structured event; if not, its dead letter reports the problem
+    except KeyError, ValueError:  # it may be a structured event; if not, its dead letter reports the problem
         return None
     return event if event.key is not None else replace(event, key=raw.key)
 

@@ -54,7 +54,7 @@ class SegmentedJournal(Journal):
         else:
             await super().open()
 
-    async def pages(self) -> AsyncGenerator[list[Received], None]:
+    async def pages(self) -> AsyncGenerator[list[Received]]:
         """Wait to become the active consumer, and yield all records that exist by then."""
         reading = asyncio.create_task(self.read_all())
         try:

@@ -150,7 +150,7 @@ class RedisDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with aclosing(self._names(topic, group, None)) as pages:
             async for names in pages:
@@ -159,7 +159,7 @@ class RedisDeadLetters:
 
     async def _names(
         self, topic: str | None, group: str | None, message_id: str | None
-    ) -> AsyncGenerator[Sequence[_Name], None]:
+    ) -> AsyncGenerator[Sequence[_Name]]:
         """Yield the names that match, oldest first, in pages that may be empty."""
         after = "-inf"  # page by score, because ranks shift when dead letters are removed concurrently
         while after != "(+inf":

@@ -449,7 +449,7 @@ class StreamPartition:
 
         try:
             return message_of(self._topic, fields), True
-        except (KeyError, ValueError):  # an invalid entry is still delivered (C11)
+        except KeyError, ValueError:  # an invalid entry is still delivered (C11)
             by_name = dict(zip(fields[::2], fields[1::2], strict=False))
             position = f"{self.number}/{entry_id}"
             raw = foreign_message(self._topic, position, "redis", by_name.get(DATA, b""), preview_fields(fields))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from hiredis import pack_command
 from redis.asyncio import Redis
@@ -28,8 +28,6 @@ SLOW_SECONDS = 0.5
 CONCURRENT_CALLS = 128
 CONCURRENT_LARGE_CALLS = 16
 """Enough to share round trips, but few enough that replies with whole entries take little memory."""
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class _Request(NamedTuple):
@@ -160,7 +158,7 @@ def _fail(request: _Request, error: Exception) -> None:
         request.reply.set_exception(error)
 
 
-async def map_pipelined(
+async def map_pipelined[Item, Result](
     function: Callable[[Item], Awaitable[Result]], items: Collection[Item], *, reads_entries: bool = False
 ) -> list[Result]:
     """Call a function on several items at a time, so that their commands share round trips. An error ends the rest."""

@@ -11,7 +11,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.asyncio import Redis
 from redis.crc import key_slot
@@ -42,7 +42,6 @@ __all__ = ["Address", "Servers", "open_servers", "translate_error", "unavailable
 SLOTS = 16_384
 BULK_CONNECTIONS = 16
 """The limit of connections to each server for `Servers.run` with `bulk`."""
-Reply = TypeVar("Reply")
 
 
 class Servers:
@@ -218,7 +217,9 @@ class Servers:
             slots[first : last + 1] = [(host or address[0], primary[1])] * (last + 1 - first)
         return slots
 
-    async def _first_reply(self, addresses: Sequence[Address], ask: Callable[[Address], Awaitable[Reply]]) -> Reply:
+    async def _first_reply[Reply](
+        self, addresses: Sequence[Address], ask: Callable[[Address], Awaitable[Reply]]
+    ) -> Reply:
         """Try the servers in random order, and return the first reply. Raises `BrokerUnavailable` if all fail."""
         settings = self._settings
         errors: dict[Address, Exception] = {}

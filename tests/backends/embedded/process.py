@@ -88,7 +88,7 @@ async def fork(url: str) -> None:
 
     async with backend.publisher():
         await send("before")
-        # Forking with threads is intended. From Python 3.15 on, -W error makes this warning an exception
+        # Forking with threads is intended. -W error makes this warning an exception
         warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         child = os.fork()
         if child == 0:

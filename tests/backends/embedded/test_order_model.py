@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings, strategies as st
@@ -24,7 +24,6 @@ from tests.support.tiers import examples, full
 
 from .conftest import Clock, declare, message, publish, receive, topic
 
-T = TypeVar("T")
 LEASE = 30.0
 KEYS = ["a", "a", "a", "b", "b", None]
 _names = itertools.count()
@@ -81,7 +80,7 @@ class Broker(RuleBasedStateMachine):
         self.seen: list[tuple[int, Delivery]] = []
         self.settled: set[tuple[int, Any]] = set()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self.runner.run(work)
 
     @initialize()

@@ -12,7 +12,7 @@ from reliamq_kafka.wire.flexible import NoTags
 from tests import ROOT
 from tests.support.installing import run_installer
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
-from tests.system.upgrade.released import released_clients
+from tests.system.upgrade.released import OLD_KAFKA_CLIENT, released_clients
 
 PROJECT = ROOT / "pyproject.toml"
 FLEXIBLE_REQUESTS = """
@@ -43,7 +43,7 @@ def test_the_extra_resolves_from_wheels(python):
 def test_the_flexible_requests_work_with_the_oldest_client(anyio_backend, kafka, topic):
     output = subprocess.check_output(
         [sys.executable, "-c", FLEXIBLE_REQUESTS, kafka.url, topic],
-        env={**os.environ, "PYTHONPATH": str(released_clients())},
+        env={**os.environ, "PYTHONPATH": str(released_clients(OLD_KAFKA_CLIENT))},
         text=True,
         timeout=PROGRAM_TIMEOUT_SECONDS,
     )

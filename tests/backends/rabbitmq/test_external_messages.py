@@ -87,7 +87,7 @@ async def test_undecodable_properties_are_delivered_as_bytes_and_block_no_other_
     stored = {sent.body: sent for sent in await drain(settings, topic, len(UNDECODABLE_PROPERTIES) + len(batch))}
 
     for body, (flags, properties) in UNDECODABLE_PROPERTIES.items():
-        assert dict(stored.pop(body).headers) == {UNREADABLE: repr(bytearray(struct.pack(">H", flags) + properties))}
+        assert dict(stored.pop(body).headers) == {UNREADABLE: repr(struct.pack(">H", flags) + properties)}
     assert stored == {sent.body: sent for sent in batch}
 
 

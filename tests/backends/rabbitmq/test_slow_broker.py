@@ -44,7 +44,7 @@ async def test_late_confirmations_cost_no_connection(rabbitmq, proxy, monkeypatc
     worker = new_backend(rabbitmq, rabbitmq.proxied_url, request_timeout_seconds=5)
     async with consuming(worker) as handled:
         proxy.delay(0.15)
-        probes = count_calls(monkeypatch, Probe, "_write")
+        probes = count_calls(monkeypatch, Probe, "_write_marker")
         await eventually(lambda: len(probes) > 20 * len(TOPICS))
 
         await publish(new_backend(rabbitmq))

@@ -73,7 +73,7 @@ class Ledger:
     async def _is_confirmed(self, number):
         try:
             await self.payments.publish(Payment(number=number), id=str(number))
-        except (BrokerUnavailable, Rejected, Unconfirmed):
+        except BrokerUnavailable, Rejected, Unconfirmed:
             return False
         return True
 

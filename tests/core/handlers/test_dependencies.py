@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 from unittest.mock import AsyncMock
 
 import anyio
@@ -31,7 +31,6 @@ pytestmark = pytest.mark.anyio
 TABLES = MetaData()
 ENTRIES = Table("entries", TABLES, Column("number", Integer))
 ONCE = Backoff(attempts=1)
-T = TypeVar("T")
 
 
 class Order(BaseModel):
@@ -110,7 +109,7 @@ async def suppressing_ledger(session: AsyncSession) -> AsyncIterator[Ledger]:
         yield Ledger(session)
 
 
-class LedgerOf(Ledger, Generic[T]):
+class LedgerOf[T](Ledger):
     pass
 
 

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
-from typing_extensions import TypeAliasType
 
 from reliamq import Backoff, Batch, IdempotencyKey, RateLimit, Reliamq, Router, Settings, Topic, outbox
 from reliamq.asyncapi import document_of
@@ -35,8 +34,8 @@ class Shipped(BaseModel):
     number: int
 
 
-Event = TypeAliasType("Event", Annotated[Placed | Paid, "event"])
-Events = TypeAliasType("Events", list[Event])
+type Event = Annotated[Placed | Paid, "event"]
+type Events = list[Event]
 EVENTS = [Placed(number=1), Paid(number=2), Placed(number=3), Paid(number=4)]
 
 

@@ -133,7 +133,7 @@ class LateThread:
         async def has_ended() -> bool:
             try:
                 assert await guard.apply_in_thread(identity, self.work) is False
-            except (TimeoutError, EffectBusy):
+            except TimeoutError, EffectBusy:
                 return False
             return True
 

@@ -126,7 +126,7 @@ async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_que
 
 
 @pytest.mark.anyio
-# Python 3.13 rejects RETURNING in executemany
+# sqlite3 rejects RETURNING in executemany
 @pytest.mark.parametrize(("rows", "returning"), [(1, ""), (2, ""), (1, "RETURNING text")])
 async def test_an_invalidated_connection_releases_its_lock_although_a_result_is_referenced(
     tmp_path: Path, rows: int, returning: str

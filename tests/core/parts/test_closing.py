@@ -66,7 +66,7 @@ def test_a_client_that_is_still_starting_at_the_end_of_the_event_loop_is_closed(
 
 
 async def swallows_a_cancellation() -> None:
-    """As ``asyncio.wait_for`` may before Python 3.12."""
+    """Ignores a cancellation, as a client library may."""
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(60)
     await asyncio.sleep(60)

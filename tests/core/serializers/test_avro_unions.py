@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from enum import Enum
-from typing import Annotated, Any, Generic, Literal, Self, TypeVar
+from typing import Annotated, Any, Literal, Self
 
 import pytest
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, RootModel, create_model, model_validator
@@ -15,7 +15,6 @@ from tests.core.serializers.avro_support import Consumer, read_field
 from tests.core.serializers.support import avro_body, loaded, record
 
 pytestmark = pytest.mark.anyio
-T = TypeVar("T")
 FROZEN = record("Frozen", account="string", reason=(["null", "string"], None))
 CLOSED = record("Closed", account="string")
 UNION = [FROZEN, CLOSED]
@@ -140,7 +139,7 @@ def test_the_class_selects_the_branch_that_is_written() -> None:
 
 
 async def test_a_generic_class_arrives_with_the_type_that_was_written() -> None:
-    class Box(BaseModel, Generic[T]):
+    class Box[T](BaseModel):
         content: T
 
     union = [record("Number", content="long"), record("Text", content="string")]

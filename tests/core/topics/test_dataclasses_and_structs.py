@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import StrEnum
 from functools import cache, cached_property
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -28,7 +28,6 @@ from reliamq.serializers import JsonSchema
 from reliamq.spi import Undecodable
 from tests.support.docs import python
 
-T = TypeVar("T")
 Base64 = Annotated[bytes, msgspec.Meta(extra_json_schema={"contentEncoding": "base64"})]
 KINDS = ("dataclass", "struct")
 each_kind = pytest.mark.parametrize("kind", KINDS)
@@ -148,7 +147,7 @@ class Row(Struct, array_like=True, tag="row", frozen=True):
     following: Row | None = None
 
 
-class Box(Struct, Generic[T]):
+class Box[T](Struct):
     content: T
 
 
@@ -159,7 +158,7 @@ class ScaledStruct(Struct, eq=False):
         self.cents *= 100
 
 
-def changed(model: T, **attributes: object) -> T:
+def changed[T](model: T, **attributes: object) -> T:
     for name, value in attributes.items():
         setattr(model, name, value)
     return model

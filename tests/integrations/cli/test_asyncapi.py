@@ -9,7 +9,7 @@ from datetime import datetime
 from decimal import Decimal
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
@@ -20,8 +20,6 @@ from reliamq.asyncapi import breaking_changes, document_of
 from reliamq.asyncapi.compatibility import resolve
 from tests.support.docs import commands, reliamq, titled
 from tests.support.installing import node_modules, program
-
-T = TypeVar("T")
 
 
 class Colour(StrEnum):
@@ -37,7 +35,7 @@ class Cash(BaseModel):
     kind: Literal["cash"]
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 

@@ -1,4 +1,4 @@
-"""A second virtual environment with the newest Django, which needs a newer Python than reliamq does."""
+"""A second virtual environment with the oldest Django that reliamq supports."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 from tests import ROOT
 from tests.support.installing.virtual_environments import python_with
 
-__all__ = ["newest_python"]
+__all__ = ["oldest_python"]
 
-PACKAGES = ["--editable", f"{ROOT}[django,postgres,mysql,testing]", "django>=6", "msgspec"]
+PACKAGES = ["--editable", f"{ROOT}[django,postgres,mysql,testing]", "django==5.2.*", "msgspec"]
 
 
-def newest_python() -> Path:
+def oldest_python() -> Path:
     """Return the environment's Python. Create the environment if it is missing, or if its requirements have changed."""
-    return python_with("django", "python", PACKAGES)
+    return python_with("django", PACKAGES)

@@ -34,7 +34,7 @@ MAIN_PATHS = [
 """Each string is part of the name of one test that `make test` runs."""
 
 
-@matrix(full=["newest-sqlite", "installed-mysql"])
+@matrix(full=["oldest-sqlite", "installed-mysql"])
 def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Project) -> None:
     project.configure("DATABASES['default']['ATOMIC_REQUESTS'] = True")
     if project.url.startswith("postgresql"):

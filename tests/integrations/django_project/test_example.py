@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.integrations.django_project.environments import newest_python
+from tests.integrations.django_project.environments import oldest_python
 from tests.integrations.django_project.project import EXAMPLE, GENERATED_FILES, Project, running
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports, is_listening
@@ -29,13 +29,13 @@ STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.M)
 LONG_RUNNING = ("runserver", "reliamq relay", "reliamq run")
 
 
-@pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("django", ["installed", pytest.param("oldest", marks=pytest.mark.soak)])
 @pytest.mark.full("tutorial")
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=GENERATED_FILES)
     (port,) = free_ports(1, range(11_000, 12_000))
     programs = {
-        "python": str(newest_python() if django == "newest" else sys.executable),
+        "python": str(oldest_python() if django == "oldest" else sys.executable),
         "curl": system_program("curl", "curl"),
     }
     environment = {**os.environ, "no_proxy": "127.0.0.1"}

@@ -35,7 +35,7 @@ def run(project: Project, function: str) -> str:
     return project.manage("shell", "--command", f"from testapp import isolation; print(isolation.{function}())")
 
 
-@matrix("installed-sqlite", full=["newest-postgresql"])
+@matrix("installed-sqlite", full=["oldest-postgresql"])
 def test_no_state_reaches_the_next_attempt(project: Project) -> None:
     project.configure("DATABASES['other'] = dict(DATABASES['default'])")
     project.manage("migrate", "--run-syncdb")
@@ -43,7 +43,7 @@ def test_no_state_reaches_the_next_attempt(project: Project) -> None:
     run(project, "check_state")
 
 
-@matrix(full=["installed-sqlite", "newest-postgresql", "installed-mysql"])
+@matrix(full=["installed-sqlite", "oldest-postgresql", "installed-mysql"])
 def test_a_persistent_connection_keeps_its_setup(project: Project) -> None:
     project.configure("DATABASES['default']['CONN_MAX_AGE'] = None")
     project.manage("migrate", "--run-syncdb")

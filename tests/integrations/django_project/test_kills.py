@@ -53,7 +53,7 @@ def assert_exactly_once(project: Project, count: int) -> None:
     assert project.rows("SELECT sum(charged) FROM shop_account") == [(sum(range(count)),)]
 
 
-@matrix(full=["newest-postgresql"])
+@matrix(full=["oldest-postgresql"])
 def test_crashes_before_and_after_the_commit_neither_lose_nor_duplicate_an_effect(project: Project) -> None:
     project.configure("RELIAMQ['worker'] = {'lease': '10s'}")
     place_orders(project, 24, crashes={5: "before the commit", 14: "after the commit"})

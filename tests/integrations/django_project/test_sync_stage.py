@@ -46,7 +46,7 @@ class Simple(SimpleTestCase):
 """
 
 
-@matrix(full=["installed-postgresql", "newest-sqlite", "installed-mysql"])
+@matrix(full=["installed-postgresql", "oldest-sqlite", "installed-mysql"])
 def test_with_the_test_runner_of_django(project: Project) -> None:
     project.configure(IN_MEMORY)
 

@@ -28,7 +28,7 @@ class Host:
         return any(job.name == "group-recording" for job in runner_of(self.app).jobs)
 
     @asynccontextmanager
-    async def serving(self) -> AsyncIterator["Host"]:
+    async def serving(self) -> AsyncIterator[Host]:
         api = Starlette()
         attach(api, self.app)
         async with api.router.lifespan_context(api):

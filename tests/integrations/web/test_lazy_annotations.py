@@ -1,11 +1,10 @@
-"""On Python 3.14, a name that is imported only for type checkers needs no quotes in an annotation."""
+"""A name that is imported only for type checkers needs no quotes in an annotation."""
 
 import subprocess
+import sys
 
 import pytest
 
-from tests import ROOT
-from tests.support.installing.virtual_environments import python_with
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.full
@@ -99,8 +98,7 @@ for register in (app.handler(orders, group="other", effects="lease"), app.every(
 
 @pytest.mark.parametrize("declarations", [DEPENDENCY, CALLBACKS], ids=["dependency", "callbacks"])
 def test_an_annotation_that_reliamq_does_not_need_may_be_undefined(declarations, tmp_path):
-    packages = ["--constraint", str(ROOT / "constraints.txt"), "--editable", f"{ROOT}[fastapi]", "httpx"]
-    command = [python_with("python-3.14", "python-3.14", packages), "-c", PROGRAM.format(declarations=declarations)]
+    command = [sys.executable, "-c", PROGRAM.format(declarations=declarations)]
 
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 

@@ -60,7 +60,7 @@ class Apicurio(Cluster):
         try:
             connection.request("GET", f"{API_PATH}/subjects")
             return connection.getresponse().status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
         finally:
             connection.close()

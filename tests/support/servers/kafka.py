@@ -259,7 +259,7 @@ class KafkaCluster(Cluster):
         try:
             async with self._admin() as admin:
                 return len((await admin.describe_cluster())["brokers"])
-        except (KafkaError, OSError):
+        except KafkaError, OSError:
             return 0
 
     async def _count_lagging_replicas(self) -> int:
@@ -267,7 +267,7 @@ class KafkaCluster(Cluster):
         try:
             async with self._admin() as admin:
                 topics = await admin.describe_topics()
-        except (KafkaError, OSError):
+        except KafkaError, OSError:
             return 1
         return sum(len(part["replicas"]) - len(part["isr"]) for topic in topics for part in topic["partitions"])
 

@@ -42,7 +42,7 @@ def read_endpoint(monitoring: int, path: str) -> Any:
         connection.request("GET", path)
         response = connection.getresponse()
         return json.load(response) if response.status == 200 else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

@@ -104,7 +104,7 @@ class ServerProcess:
         try:
             process = psutil.Process(self.pid)
             return process if is_running(process) and identity_of(process) == self._pid_file.read_text() else None
-        except (FileNotFoundError, IndexError, psutil.NoSuchProcess):
+        except FileNotFoundError, IndexError, psutil.NoSuchProcess:
             return None
 
 

@@ -34,7 +34,7 @@ def reserve_port(port: int) -> bool:
         descriptor = _lock_file()
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
 
         _reserved.add(port)

@@ -92,7 +92,7 @@ class Seaweedfs:
         try:
             client.put("first", bytes(10_000))  # this also creates the bucket
             client.put("second", bytes(10_000))  # this waits until the server has run for 15 seconds
-        except (BaseError, FileNotFoundError):
+        except BaseError, FileNotFoundError:
             return False
         return True
 

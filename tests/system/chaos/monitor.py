@@ -102,7 +102,7 @@ class Monitor:
         try:
             record = json.loads(text)
             line = LogLine(time.monotonic(), record["level"], record["logger"], record["message"])
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             line = LogLine(time.monotonic(), "error", "stderr", text)
 
         self.lines.append(line)

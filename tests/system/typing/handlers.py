@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias, assert_type, runtime_checkable
+from typing import Protocol, assert_type, runtime_checkable
 
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -19,7 +19,7 @@ class Paid(BaseModel):
     order: int
 
 
-Event: TypeAlias = Placed | Paid
+type Event = Placed | Paid
 
 
 @runtime_checkable

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 from uuid import UUID
 
 from pydantic import (
@@ -34,8 +34,6 @@ from typing_extensions import TypedDict
 from reliamq.topics import Topic
 
 __all__ = ["MODELS", "read_all", "write_all"]
-
-T = TypeVar("T")
 
 
 class Colour(Enum):
@@ -166,7 +164,7 @@ class Numbers(RootModel[list[int]]):
     """No object, but a list."""
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 

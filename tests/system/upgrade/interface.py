@@ -6,7 +6,7 @@ settings and flags their defaults.
 
 from __future__ import annotations
 
-import ast
+import annotationlib
 import inspect
 import json
 import pkgutil
@@ -60,10 +60,7 @@ def names() -> Iterator[tuple[str, Described]]:
     if has_module("reliamq.django"):
         _configure_django()
     for name in filter(has_module, MODULES):
-        if name == "reliamq.django.task_backend":
-            yield from _names_in_source(name)
-        else:
-            yield from _names_of(import_module(name))
+        yield from _names_of(import_module(name))
     for package in WITH_THEIR_MODULES:
         module = import_module(package)
         for found in pkgutil.walk_packages(module.__path__, f"{package}."):
@@ -83,13 +80,6 @@ def _configure_django() -> None:
     django.conf.settings.configure(INSTALLED_APPS=["reliamq.django"], DATABASES=databases)
     django.setup()
     import_module("reliamq.django.outbox")  # listed in the package's ``__all__``, and loaded on demand
-
-
-def _names_in_source(name: str) -> Iterator[tuple[str, Described]]:
-    """The exported names of a module that needs a newer Django than Python 3.11 has."""
-    source = Path(find_spec(name).origin).read_text("utf-8")
-    for exported in ast.literal_eval(re.search(r"^__all__ = (.+)$", source, re.MULTILINE)[1]):
-        yield f"{name}.{exported}", {"kind": "value"}
 
 
 def _names_of(module: ModuleType) -> Iterator[tuple[str, Described]]:
@@ -141,11 +131,6 @@ def _members(kind: type) -> set[str]:
 
 
 def _annotated_names(kind: type) -> Iterable[str]:
-    if sys.version_info < (3, 14):
-        return inspect.get_annotations(kind)
-
-    import annotationlib
-
     return annotationlib.get_annotations(kind, format=annotationlib.Format.STRING)
 
 

@@ -1,6 +1,6 @@
 """The source of each released version, and processes that run it or today's.
 
-All run in this environment: the same Python, and the same clients except for `RELEASED_CLIENTS`. Python finds
+All run in this environment: the same Python, and the same clients unless a release needs an older one. Python finds
 ``reliamq`` in the first folder of its path that has it, and the backends by the entry points of the distribution beside
 it.
 """
@@ -15,7 +15,7 @@ import sys
 import sysconfig
 import tomllib
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -31,6 +31,7 @@ __all__ = [
     "BEFORE_0_4",
     "FIRST_RELEASE",
     "LATEST_RELEASE",
+    "OLD_KAFKA_CLIENT",
     "RELEASES",
     "RELEASE_0_3",
     "TODAY",
@@ -50,8 +51,10 @@ RELEASE_0_3 = RELEASES[3]
 BEFORE_0_3 = RELEASES[:3]
 BEFORE_0_4 = RELEASES[:4]
 TODAY = ROOT / "src"
-RELEASED_CLIENTS = ("aiokafka==0.14.0", "async-timeout==5.0.1")
+OLD_KAFKA_CLIENT = ("aiokafka==0.14.0", "async-timeout==5.0.1")
 """The releases before 0.4 cannot import aiokafka 0.15. The second package is a dependency of the first."""
+OLD_RABBITMQ_CLIENT = ("aiormq==7.2.4", "pamqp==4.0.1")
+"""The newest versions that the releases up to 0.4 allow."""
 
 
 def environment(version: str) -> dict[str, str]:
@@ -67,7 +70,9 @@ def environment(version: str) -> dict[str, str]:
         source = released_source(commit)
         path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
         if commit in BEFORE_0_4 or commit not in RELEASES:  # the benchmarks also run other commits
-            path.append(released_clients())
+            path.append(released_clients(OLD_KAFKA_CLIENT))
+        if '"pamqp>=6' not in (source / "pyproject.toml").read_text():
+            path.append(released_clients(OLD_RABBITMQ_CLIENT))
 
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}
 
@@ -85,10 +90,10 @@ def released_source(commit: str) -> Path:
     return _cached_folder(commit, partial(_unpack, commit))
 
 
-def released_clients() -> Path:
-    """Return the folder of `RELEASED_CLIENTS`, which are installed on first use."""
-    name = "-".join([*RELEASED_CLIENTS, sysconfig.get_config_var("SOABI")])
-    return _cached_folder(name, _install_clients)
+def released_clients(packages: Sequence[str]) -> Path:
+    """Return a folder with these packages, which are installed on first use."""
+    name = "-".join([*packages, sysconfig.get_config_var("SOABI")])
+    return _cached_folder(name, partial(_install_clients, packages))
 
 
 def _cached_folder(name: str, fill: Callable[[Path], None]) -> Path:
@@ -103,10 +108,10 @@ def _cached_folder(name: str, fill: Callable[[Path], None]) -> Path:
     return folder
 
 
-def _install_clients(folder: Path) -> None:
+def _install_clients(packages: Sequence[str], folder: Path) -> None:
     """Use uv, or pip if uv cannot reach the package index."""
-    subject = "the releases' Kafka client from PyPI"
-    install = ["pip", "install", "--quiet", "--no-deps", "--target", folder, *RELEASED_CLIENTS]
+    subject = "the releases' clients from PyPI"
+    install = ["pip", "install", "--quiet", "--no-deps", "--target", folder, *packages]
     try:
         run_installer(subject, [sys.executable, "-m", "uv", *install, "--python", sys.executable])
     except InstallationError:

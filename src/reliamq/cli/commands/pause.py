@@ -35,5 +35,5 @@ def resume(target: Target, group: Group) -> None:
 def _current_user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # in a container, the user id may have no name
+    except KeyError, OSError:  # in a container, the user id may have no name
         return f"user {os.getuid()}"

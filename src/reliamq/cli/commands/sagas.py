@@ -6,7 +6,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:  # these load SQLAlchemy
 
 __all__ = ["commands"]
 
-T = TypeVar("T")
 
 EXIT_NOT_FOUND = 1
 MAX_LIMIT = 100_000
@@ -114,7 +113,7 @@ def _select_sagas(app: Reliamq, name: str | None) -> Sequence[Saga[Any]]:
     return list(sagas.values()) if name is None else [sagas[name]]
 
 
-async def _read(
+async def _read[T](
     app: Reliamq, tenant: str | None, query: Callable[[AsyncEngine], Awaitable[T]]
 ) -> tuple[Mapping[str | None, T], Mapping[str | None, Exception]]:
     """Run a query for one tenant or in every database. Return the results, and the errors of single tenants."""

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated, NoReturn, TypeVar
+from typing import Annotated, NoReturn
 
 import typer
 from pydantic import TypeAdapter
@@ -40,8 +40,7 @@ NO_RELAY = (
 )
 COLUMNS = ("topic", "group", "lag", "oldest", "retrying", "dead", "consumers")
 
-T = TypeVar("T")
-Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]]
+type Connect[T] = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]]
 
 
 def status(
@@ -79,7 +78,7 @@ def _render(snapshot: Status, *, as_json: bool) -> str:
     return json.dumps(_as_json(snapshot)) if as_json else escape_controls("\n".join(_format_status(snapshot)))
 
 
-def _report(
+def _report[T](
     connect: Connect[T],
     render: Callable[[T], str],
     ages_of: Callable[[T], Iterable[Age]],
@@ -106,7 +105,7 @@ def _report(
     raise typer.Exit(1 if show(run_async(read_once)) else 0)
 
 
-async def _watch(connect: Connect[T], show: Callable[[T], object], *, clear_screen: bool) -> None:
+async def _watch[T](connect: Connect[T], show: Callable[[T], object], *, clear_screen: bool) -> None:
     """Show the status until cancelled, and reconnect after a transient error."""
     from reliamq.cli.output.errors import describe_transient_error
 

@@ -164,7 +164,7 @@ def _read_env_file() -> dict[str, str]:
 
     try:
         values = dotenv_values(ENV_FILE, encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError):  # the application process reports this when it reads its settings
+    except OSError, UnicodeDecodeError:  # the application process reports this when it reads its settings
         return {}
     return {name: value for name, value in values.items() if value is not None}
 

@@ -24,7 +24,7 @@ DEBOUNCE_MILLISECONDS = 300
 COMPARE_SECONDS = 1.5
 """How long files are compared after an event. Where watchfiles polls, it misses a second edit in the same second."""
 
-Events = Generator[set[tuple[watchfiles.Change, str]], None, None]
+Events = Generator[set[tuple[watchfiles.Change, str]]]
 Version = tuple[int, int, int]  # modification time, status change time, size
 
 

@@ -209,7 +209,7 @@ def _serve(prover_end: Connection, pipe: Connection, plan: Plan) -> None:
                 if process.exitcode is not None:
                     pipe.send((number, process.exitcode))
                     del processes[number]
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         pass  # the prover has closed its end, or has died
     finally:
         for process in processes.values():

@@ -7,7 +7,6 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from reliamq.database.faults import has_code
 from reliamq.runtime.backoff import RetryDelay
@@ -17,7 +16,6 @@ from reliamq.runtime.log_throttle import LogThrottle
 __all__ = ["ADVICE", "SPARE_CONNECTIONS", "is_server_full", "log_wait", "retry_while_full"]
 
 logger = logging.getLogger("reliamq.database")
-T = TypeVar("T")
 
 WAIT_SECONDS = 30.0
 """As long as a transaction waits for a full pool. Other processes close their idle connections sooner."""
@@ -92,7 +90,7 @@ def log_wait(error: Exception) -> None:
         logger.warning("waiting for a database connection (%s). %s", summarize_database_error(error), advice)
 
 
-async def retry_while_full(
+async def retry_while_full[T](
     connect: Callable[[], Awaitable[T]], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> T:
     """Repeat `connect` for up to 30 seconds while the server has too many connections, and then raise its error."""

@@ -145,7 +145,7 @@ def configure_connect(engine: Engine, url: str) -> None:
             if pooler_options is None or type(error) is not ssl.SSLError:
                 raise
             raise ConnectionError(f"TLS has worked before, and now fails; is a renewal incomplete? {error}") from error
-        except (client.Error, OSError, ConfigurationError):
+        except client.Error, OSError, ConfigurationError:
             raise
         except (TypeError, OverflowError) as error:
             hint = HINTS.get(dialect.driver, "remove the option")

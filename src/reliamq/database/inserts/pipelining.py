@@ -12,7 +12,7 @@ so a caller that was cancelled or disconnected during the wait could no longer b
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from psycopg import AsyncConnection, Error, OperationalError
 from psycopg.errors import error_from_result
@@ -24,9 +24,9 @@ from reliamq.database.sqlalchemy_internals import await_in_listener
 
 __all__ = ["Parameters", "begin_with", "check_internals", "prepare", "roll_back"]
 
-Parameters: TypeAlias = Sequence[Any] | None
+type Parameters = Sequence[Any] | None
 """Values in PostgreSQL's text format."""
-Exchange: TypeAlias = Generator[Wait, Any, list[PGresult]]
+type Exchange = Generator[Wait, Any, list[PGresult]]
 IS_PREPARED = b"SELECT FROM pg_catalog.pg_prepared_statements WHERE name = $1"
 
 

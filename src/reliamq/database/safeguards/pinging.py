@@ -90,7 +90,7 @@ def _asyncpg_mark(driver: Any) -> int | None:
     try:
         stream = asyncpg_stream(driver)
         info = stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
-    except (OSError, AttributeError):  # a Unix socket, or a transport that is closing
+    except OSError, AttributeError:  # a Unix socket, or a transport that is closing
         return None
 
     if len(info) < BYTES_RECEIVED.size or _is_readable(stream.fileno()):

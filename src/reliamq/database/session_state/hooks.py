@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from reliamq.database.faults import codes_of
 from reliamq.runtime.errors import summarize_error
 
 __all__ = ["Hooks", "SetupFailed", "run_hooks"]
 
-Hooks: TypeAlias = Sequence[Callable[[Any], Any]]
+type Hooks = Sequence[Callable[[Any], Any]]
 
 SETTINGS = """(
     SELECT md5(concat(current_user, string_agg(name || setting, ',' ORDER BY name))) FROM pg_catalog.pg_settings

@@ -69,7 +69,7 @@ def _database_name(settings: Settings) -> str:
 
     try:
         url = make_url(settings.database)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return ""
     return PurePath(url.database or "").stem if url.get_backend_name() == "sqlite" else url.database or ""
 

@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from reliamq.deployment.registry.entries import Leader, Registration, Route, ScheduleOwner
 from reliamq.deployment.registry.marks import mark_in
@@ -28,8 +27,6 @@ __all__ = [
 
 logger = logging.getLogger("reliamq.deployment")
 
-T = TypeVar("T")
-E = TypeVar("E", Registration, Route, Leader, ScheduleOwner)
 
 HEARTBEAT_SECONDS = 7.0
 """A registration is rewritten when it is older than this."""
@@ -40,7 +37,7 @@ TAKEOVER_SECONDS = 8.0
 
 
 @dataclass(frozen=True, slots=True)
-class Observed(Generic[T]):
+class Observed[T]:
     """An entry that was read. Times are on this process's monotonic clock.
 
     Attributes:
@@ -82,7 +79,7 @@ class Snapshot:
     entries: Mapping[str, MetadataEntry] = field(default_factory=dict)
     environment: str | None = None
 
-    def age_of(self, entry: Observed[T]) -> float:
+    def age_of[T](self, entry: Observed[T]) -> float:
         """Return how many seconds old an entry was when it was read."""
         return max(0.0, self.read_at - entry.written_at)
 
@@ -125,7 +122,7 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
     )
 
 
-def _parse_kind(
+def _parse_kind[E: (Registration, Route, Leader, ScheduleOwner)](
     kind: type[E],
     entries: Mapping[str, MetadataEntry],
     earlier: Mapping[str, Observed[E]],

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import anyio
 
@@ -27,7 +27,6 @@ __all__ = ["EXTENDED_LEASE_SECONDS", "LONG_LEASE_SECONDS", "POLL_SECONDS", "SHOR
 
 logger = logging.getLogger("reliamq.deployment")
 
-T = TypeVar("T")
 
 EXTENDED_LEASE_SECONDS = 120.0
 """For how long after a read a publisher may rely on an open route. A hold is planned this long in advance."""
@@ -246,7 +245,7 @@ class Watcher:
             self._failure_log.warning(KEEPS_FAILING, operation, self.backend.url, summarize_error(error), key=operation)
         self._failed_at[operation] = time.monotonic()
 
-    async def _request(self, operation: Callable[[Metadata], Awaitable[T]]) -> T:
+    async def _request[T](self, operation: Callable[[Metadata], Awaitable[T]]) -> T:
         request = _Request(operation, asyncio.get_running_loop().create_future())
         self._requests.put_nowait(request)
 

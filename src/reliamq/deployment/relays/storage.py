@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TypeVar
 
 from reliamq.database.sqlite.configuration import missing_file
 from reliamq.group_catalog.storage import COPIES, TENANT_TIMEOUT_SECONDS
@@ -14,8 +13,6 @@ from reliamq.stores.history_access import unless_unusable
 from reliamq.stores.progress_table.relays import RelayRecord, RelayRows, StoredRelay
 
 __all__ = ["change_relays", "read_relays"]
-
-T = TypeVar("T")
 
 
 async def read_relays(databases: Databases) -> Sequence[StoredRelay]:
@@ -30,7 +27,7 @@ async def change_relays(databases: Databases, written: Mapping[str, RelayRecord]
     await _for_each_copy(databases, lambda rows: rows.change(written, removed))
 
 
-async def _for_each_copy(databases: Databases, work: Callable[[RelayRows], Awaitable[T]]) -> Sequence[T | None]:
+async def _for_each_copy[T](databases: Databases, work: Callable[[RelayRows], Awaitable[T]]) -> Sequence[T | None]:
     """Return the results of the copies that respond, or raise the first error if no database does."""
 
     async def run(tenant: str | None) -> T | None:

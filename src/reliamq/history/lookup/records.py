@@ -127,5 +127,5 @@ def time_of(seconds: float) -> datetime:
     """Convert a Unix time. A due time may lie beyond the years that `datetime` supports."""
     try:
         return datetime.fromtimestamp(seconds, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return LATEST if seconds > 0 else EPOCH

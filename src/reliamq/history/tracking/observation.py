@@ -175,7 +175,7 @@ class Observer:
 
     async def _dead_letters(
         self, topic: str, group: str, ids: Sequence[str] | None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         # The topic's own backend, because the store of several brokers skips one that is unavailable
         async with self._context.brokers.backend_for(topic).dead_letters() as store:
             if ids is not None:

@@ -7,7 +7,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import TypeVar
 
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
@@ -26,7 +25,6 @@ from reliamq.stores.progress_table.notices import Notice
 
 __all__ = ["DATABASE_ERRORS", "EventRow", "ServiceReader", "summarize_events"]
 
-T = TypeVar("T")
 
 DATABASE_ERRORS = (SQLAlchemyError, OSError, ReliamqError)
 CLOCK_SAMPLES = 3
@@ -134,7 +132,7 @@ class ServiceReader:
         """Return the newest notices with this prefix. Their times are the database's."""
         return await self._read(lambda: self._store.notices(prefix), None) or ()
 
-    async def _read(self, read: Callable[[], Awaitable[T]], nothing: T) -> T:
+    async def _read[T](self, read: Callable[[], Awaitable[T]], nothing: T) -> T:
         if self.source.service is None:
             return await read()
         if self.problem is not None:

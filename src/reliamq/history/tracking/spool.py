@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from datetime import datetime
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from reliamq.parts.paging import pages_of
 from reliamq.spi import CLAIM_BYTES, DeadLetterRecord, Message, ReliamqError
@@ -26,7 +26,6 @@ __all__ = [
 ]
 
 logger = logging.getLogger("reliamq.history")
-T = TypeVar("T")
 
 PAGE = 500
 FILE_PROBE = """
@@ -238,7 +237,7 @@ class MessageList(_Collection):
         return split_by_size(entries, lambda entry: entry.message.size)
 
 
-def split_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[Sequence[T]]:
+def split_by_size[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[Sequence[T]]:
     """Yield the items in batches that exceed `CLAIM_BYTES` by at most one item."""
     batch: list[T] = []
     total = 0

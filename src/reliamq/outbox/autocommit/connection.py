@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 from weakref import WeakSet
 
 import anyio
@@ -170,7 +170,7 @@ class AutocommitConnection:
         pooled.invalidate()
 
 
-Executor: TypeAlias = AsyncConnection | AutocommitConnection
+type Executor = AsyncConnection | AutocommitConnection
 """A connection for statements that need not share a transaction."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import TypeVar
 from urllib.parse import quote
 
 from pydantic import BaseModel, Field, RootModel, ValidationError
@@ -13,7 +12,6 @@ from reliamq.serializers.schema_registry.transport import Response, Transport, q
 
 __all__ = ["MAX_ID", "Id", "StoredSchema", "Usages", "Verdict", "Version", "is_not_found", "parse", "subject_path"]
 
-M = TypeVar("M", bound=BaseModel)
 
 # A wrong path is HTTP 404 as well, so only these codes mean that a subject, a version or a schema does not exist
 NOT_FOUND_CODES = (40401, 40402, 40403)
@@ -93,7 +91,7 @@ def is_not_found(response: Response) -> bool:
     return response.status == HTTPStatus.NOT_FOUND and response.error_code in NOT_FOUND_CODES
 
 
-def parse(transport: Transport, response: Response, model: type[M]) -> M:
+def parse[M: BaseModel](transport: Transport, response: Response, model: type[M]) -> M:
     """Return the content of a successful response. Raises RegistryUnavailable for any other."""
     if response.status != HTTPStatus.OK:
         raise transport.error_for(response)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 from pydantic import BaseModel
@@ -42,8 +42,6 @@ from reliamq.spi import ConfigurationError
 __all__ = ["RegistryClient"]
 
 logger = logging.getLogger("reliamq.app")
-T = TypeVar("T")
-M = TypeVar("M", bound=BaseModel)
 
 OPERATION_DENIED_CODE = 40301  # the user is authenticated, but lacks a permission
 REJECTED_STATUSES = (HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
@@ -84,7 +82,7 @@ class RegistryClient:
             raise ConfigurationError(str(error)) from error
         self._is_connected = True
 
-    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat an operation of a startup or a command during an outage. Consumers postpone messages instead."""
         log = OutageLog(logger)
         try:
@@ -255,7 +253,7 @@ class RegistryClient:
             return ()
         return [quoted(message) for message in verdict.messages or [NO_REASON]]
 
-    async def _latest(self, subject: str, model: type[M]) -> M | None:
+    async def _latest[M: BaseModel](self, subject: str, model: type[M]) -> M | None:
         response = await self._transport.request("GET", f"{subject_path(subject)}/versions/latest")
         return None if is_not_found(response) else parse(self._transport, response, model)
 

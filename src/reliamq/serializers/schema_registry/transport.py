@@ -210,5 +210,5 @@ async def _read(response: httpx.Response) -> Response:
 
     try:
         return Response(response.status_code, json.loads(body))
-    except (ValueError, RecursionError):  # the caller reports a response without JSON, along with its status
+    except ValueError, RecursionError:  # the caller reports a response without JSON, along with its status
         return Response(response.status_code, None)

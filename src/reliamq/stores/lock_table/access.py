@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Executable, insert
 from sqlalchemy.exc import IntegrityError, SQLAlchemyError
@@ -21,8 +21,6 @@ from reliamq.spi import StoreUnavailable
 
 __all__ = ["LockTable"]
 
-T = TypeVar("T")
-
 
 class LockTable:
     """The base of the classes that each store one kind of row."""
@@ -31,7 +29,7 @@ class LockTable:
         self._engine = engine
         self._table = placed(lock, tables)
 
-    async def _transact(self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+    async def _transact[T](self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         """Run `change` in a transaction, and again after a conflict with another process."""
 
         async def attempt() -> T:

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
-from typing import Literal, TypeVar
+from typing import Literal
 
 from sqlalchemy import case, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -25,7 +25,6 @@ from reliamq.topics.groups import GroupKey
 
 __all__ = ["DatabaseCheckpoints"]
 
-T = TypeVar("T")
 
 PREFIX = "reliamq-checkpoint/"
 OUTBOX_ID = f"{PREFIX}outbox-id"
@@ -122,7 +121,7 @@ class DatabaseCheckpoints(LockTable):
         """Return whether an error means that the table or a permission is missing."""
         return isinstance(error, ConfigurationError) or self._is_missing(error)
 
-    async def _write(self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+    async def _write[T](self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         async def with_idle_timeout(connection: AsyncConnection) -> T:
             await set_idle_timeout(connection)
             return await change(connection)

@@ -113,5 +113,5 @@ def _decode_risk(state: str) -> tuple[str, RepeatRisk] | None:
     try:
         fields = json.loads(state)
         return str(fields["group"]), RepeatRisk(fields["risk"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from sqlalchemy import insert, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -25,11 +25,9 @@ STATUS_ROW = "reconciliation/status"
 TOPIC_PREFIX = "reconciliation/topic/"
 TOPICS_PER_STATEMENT = 100
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class StoredProgress(Generic[T]):
+class StoredProgress[T]:
     """The progress of an outbox.
 
     Attributes:
@@ -90,7 +88,7 @@ class ObservedTopic:
 class ReconciliationRows(ProgressTable):
     """The state of continuous reconciliation next to one outbox."""
 
-    async def read_progress(self, parse: Callable[[str, str | None], T | None]) -> StoredProgress[T]:
+    async def read_progress[T](self, parse: Callable[[str, str | None], T | None]) -> StoredProgress[T]:
         """Return the progress with its details, whose formats belong to the caller. Raises RestoreInProgress."""
         table = self._tables.progress
         query = select(table).where(table.c.name.in_([PROGRESS_ROW, DETAILS_ROW]))

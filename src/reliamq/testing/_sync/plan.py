@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -33,7 +33,6 @@ from reliamq.testing.staging.surroundings import StagedSurroundings
 
 __all__ = ["NO_DATABASE", "OwnInfrastructure", "OwnPlan", "without_notifications"]
 
-T = TypeVar("T")
 NO_DATABASE = (
     "the test harness has no database here, because it gets one only for the duration of each test; give this fixture "
     "the scope 'function', or pass an engine to sync_fixture. With pytest-django, add the mark django_db"
@@ -210,5 +209,5 @@ def _key(row: OutboxRow) -> tuple[object, ...]:
     return row.position, row.message.time
 
 
-def _in_test_thread(function: Callable[[], T]) -> Awaitable[T]:
+def _in_test_thread[T](function: Callable[[], T]) -> Awaitable[T]:
     return asyncio.get_running_loop().run_in_executor(executor_of_test.get(), function)

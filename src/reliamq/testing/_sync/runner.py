@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack
 from contextvars import Context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
@@ -18,8 +18,6 @@ from reliamq.testing.staging.opening import Plan
 from reliamq.testing.staging.stage import Stage
 
 __all__ = ["Runner"]
-
-T = TypeVar("T")
 
 
 class Runner:
@@ -58,7 +56,7 @@ class Runner:
             self._opened = None
             self._stack.close()
 
-    def call(self, function: Callable[[Stage], Awaitable[T]]) -> T:
+    def call[T](self, function: Callable[[Stage], Awaitable[T]]) -> T:
         """Await a function in the loop. Meanwhile, this thread runs the plain `def` handlers."""
         portal, stage = self._open()
         future: Future[T] = self._create_context().run(lambda: portal.start_task_soon(function, stage))
@@ -82,7 +80,7 @@ class _WaitingThread(Executor):
     def __init__(self) -> None:
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
         future: Future[T] = Future()
         self._jobs.put(partial(_run, partial(function, *arguments, **options), future))
         return future
@@ -93,7 +91,7 @@ class _WaitingThread(Executor):
             self._jobs.get()()
 
 
-def _run(function: Callable[[], T], future: Future[T]) -> None:
+def _run[T](function: Callable[[], T], future: Future[T]) -> None:
     if not future.set_running_or_notify_cancel():
         return
 

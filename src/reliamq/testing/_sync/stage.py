@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from reliamq.outages import is_outage
 from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, EffectBusy, Message, Retry
@@ -17,8 +17,6 @@ from reliamq.testing.staging.stage import Length, Stage, check_topic
 from reliamq.topics import Topic
 
 __all__ = ["SyncStage"]
-
-M = TypeVar("M")
 
 
 class SyncStage:
@@ -42,7 +40,7 @@ class SyncStage:
         """Override a dependency that was registered with `app.provide`. See `Stage.replace`."""
         self._stage.replace(kind, value)
 
-    def publish(
+    def publish[M](
         self, topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str] = NO_HEADERS
     ) -> Confirmation:
         """Publish a message as an external producer would. The next `drain` handles it."""
@@ -113,7 +111,7 @@ class SyncStage:
         _, rows = self._require_database()
         return [row.message for table in (rows.tables.message, rows.tables.later) for row, _ in rows.messages(table)]
 
-    def enqueued(self, topic: Topic[M]) -> list[M]:
+    def enqueued[M](self, topic: Topic[M]) -> list[M]:
         """Return the models of a topic's messages in `outbox`."""
         check_topic(self._plan.app, topic)
         messages = [message for message in self.outbox if message.topic == topic.name]
@@ -121,7 +119,7 @@ class SyncStage:
             messages = self._runner.call(lambda _: _unwrap(topic, messages))
         return [topic.decode(message) for message in messages]
 
-    def published(self, topic: Topic[M]) -> list[M]:
+    def published[M](self, topic: Topic[M]) -> list[M]:
         """Return the models of a topic's messages that the broker has accepted: from the outbox, or directly."""
         self._check_open()
         self._runner.call(Stage._unwrap_published)
@@ -158,5 +156,5 @@ class SyncStage:
             raise ConfigurationError("the test harness is closed; use it inside its 'with' block or its test")
 
 
-async def _unwrap(topic: Topic[M], messages: Sequence[Message]) -> list[Message]:
+async def _unwrap[M](topic: Topic[M], messages: Sequence[Message]) -> list[Message]:
     return [await topic.codec.unwrap(message) for message in messages]

@@ -191,7 +191,7 @@ def _redeliver_after_crash(watch: Watch) -> Iterator[None]:
     try:
         yield
         watch.end()
-    except (Crash, BaseExceptionGroup, Exception):  # a task group or the handler may have wrapped the crash
+    except Crash, BaseExceptionGroup, Exception:  # a task group or the handler may have wrapped the crash
         if not watch.is_dead:
             raise
         raise EffectBusy(timedelta(0), CRASHED) from None

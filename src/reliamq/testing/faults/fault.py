@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TypeVar
 
 from reliamq.spi import (
     Ack,
@@ -26,8 +25,6 @@ from reliamq.spi import (
 )
 
 __all__ = ["Fault", "PassingDeadLetters", "PassingPublisher", "PassingStorage", "PassingSubscription", "breaks"]
-
-T = TypeVar("T")
 
 
 class PassingPublisher:
@@ -156,7 +153,7 @@ class _FaultyBackend:
 
 
 @asynccontextmanager
-async def _wrapped(opened: AbstractAsyncContextManager[T], wrap: Callable[[T], T]) -> AsyncIterator[T]:
+async def _wrapped[T](opened: AbstractAsyncContextManager[T], wrap: Callable[[T], T]) -> AsyncIterator[T]:
     async with opened as part:
         yield wrap(part)
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from reliamq.app import Reliamq
 from reliamq.spi import EffectBusy, Message, NotSupported, Undecodable
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.topics import Topic
 
 __all__ = ["Published"]
-
-M = TypeVar("M")
 
 
 class Published:
@@ -38,12 +34,12 @@ class Published:
                 except (Undecodable, EffectBusy) as error:
                     self._unwrapped[index] = error
 
-    def models(self, topic: Topic[M]) -> list[M]:
+    def models[M](self, topic: Topic[M]) -> list[M]:
         """Return the models of a topic's messages, oldest first."""
         published = enumerate(self._ledger.published)
         return [self._decode(topic, index, message) for index, message in published if message.topic == topic.name]
 
-    def _decode(self, topic: Topic[M], index: int, stored: Message) -> M:
+    def _decode[M](self, topic: Topic[M], index: int, stored: Message) -> M:
         message = self._unwrapped.get(index, stored)
         if isinstance(message, Exception):
             raise message

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 from sqlalchemy import MetaData
 
@@ -28,7 +28,6 @@ from reliamq.topics import Topic
 
 __all__ = ["Stage"]
 
-M = TypeVar("M")
 AddApplication = Callable[[Reliamq, MetaData | None, bool], Awaitable["Stage"]]
 MAX_CLOCK_STEPS = 1000
 MAX_REPORTED_MESSAGES = 5
@@ -120,7 +119,7 @@ class Stage:
 
     # --- actions ---------------------------------------------------------------------------------------------------
 
-    async def publish(
+    async def publish[M](
         self,
         topic: Topic[M],
         model: M,
@@ -292,7 +291,7 @@ class Stage:
         """The time on the test's clock."""
         return datetime.fromtimestamp(self._clock.now(), UTC)
 
-    def published(self, topic: Topic[M]) -> list[M]:
+    def published[M](self, topic: Topic[M]) -> list[M]:
         """Return the models of all messages that the broker has accepted for a topic, including the test's own."""
         check_topic(self.app, topic)
         return self._service.published.models(topic)

@@ -38,7 +38,7 @@ def content_of(body: bytes, started_at: float) -> bytes:
     try:
         # Numbers stay text, because a float would round two amounts to one
         parsed = json.loads(body, object_pairs_hook=without_readings, parse_float=str)
-    except (ValueError, RecursionError):  # another format
+    except ValueError, RecursionError:  # another format
         return body
     return json.dumps(parsed, sort_keys=True).encode()
 
@@ -53,7 +53,7 @@ def _is_between(value: object, start: float, end: float) -> bool:
             readings = [moment.timestamp(), moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()]
         else:
             readings = [float(value)]
-    except (ValueError, OverflowError):  # not a time
+    except ValueError, OverflowError:  # not a time
         return False
     return any(start <= reading <= end for reading in readings)
 

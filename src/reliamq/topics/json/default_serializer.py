@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError
@@ -14,7 +12,7 @@ from reliamq.topics.models.classes import is_struct
 
 __all__ = ["DefaultSerializer", "create_default_serializer"]
 
-DefaultSerializer: TypeAlias = JsonSerializer | VerifiedSerializer
+type DefaultSerializer = JsonSerializer | VerifiedSerializer
 
 
 def create_default_serializer(topic: str, model: type, *, has_serializer: bool) -> DefaultSerializer | None:

@@ -129,5 +129,5 @@ def _metadata(host):
 
     try:
         return asyncio.run(request())
-    except (KafkaError, OSError):
+    except KafkaError, OSError:
         return None

@@ -66,7 +66,7 @@ def _monitoring_page(host, path):
         connection.request("GET", path)
         response = connection.getresponse()
         return json.load(response) if response.status == 200 else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

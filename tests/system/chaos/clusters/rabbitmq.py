@@ -159,7 +159,7 @@ def _management_page(host, path, *, post=None):
         connection.request("POST" if post else "GET", f"/api/{path}", post, headers)
         response = connection.getresponse()
         return json.load(response) if response.status == 200 else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

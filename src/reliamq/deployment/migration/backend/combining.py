@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from reliamq.brokers import open_group_reader
 from reliamq.runtime.tasks import gather_results
@@ -12,13 +11,11 @@ from reliamq.spi import Backend, BrokerUnavailable, GroupListing, GroupStatus, P
 
 __all__ = ["CombinedStatus", "combine", "combine_groups", "combine_pending"]
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 COUNTS = frozenset({"unfinished", "oldest_seconds", "retrying", "dead_letters", "members"})
 
 
-def combine(results: Iterable[Mapping[K, V]], merge: Callable[[V, V], V]) -> dict[K, V]:
+def combine[K, V](results: Iterable[Mapping[K, V]], merge: Callable[[V, V], V]) -> dict[K, V]:
     """Return the union of mappings, with `merge` applied to the values of a shared key."""
     combined: dict[K, V] = {}
     for result in results:

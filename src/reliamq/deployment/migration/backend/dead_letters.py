@@ -50,7 +50,7 @@ class _CombinedDeadLetters:
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
-    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord]]:
         for store in await self._connect_all():
             async with aclosing(scan_of(store, topic, group)) as pages:
                 async for page in pages:

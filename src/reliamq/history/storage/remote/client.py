@@ -7,7 +7,6 @@ import ssl
 from contextlib import aclosing
 from dataclasses import asdict
 from http import HTTPStatus
-from typing import TypeVar
 
 import anyio
 from pydantic import TypeAdapter
@@ -27,7 +26,6 @@ except ModuleNotFoundError as error:
 
 __all__ = ["BatchTooLarge", "ServiceClient", "UnknownQuery"]
 
-T = TypeVar("T")
 
 TIMEOUT_SECONDS = 20.0
 KEEP_ALIVE_SECONDS = 1.0
@@ -109,13 +107,13 @@ class ServiceClient:
 
         try:
             answer = ANSWER.validate_python(json.loads(body))
-        except (ValueError, RecursionError):  # the error would quote the response
+        except ValueError, RecursionError:  # the error would quote the response
             raise self.invalid_answer() from None
         if answer.kind != query.kind:
             raise self.invalid_answer()
         return answer
 
-    def require(self, value: T | None) -> T:
+    def require[T](self, value: T | None) -> T:
         """Return a field of an answer, or raise ServiceError if the answer lacks it."""
         if value is None:
             raise self.invalid_answer()
@@ -168,7 +166,7 @@ class ServiceClient:
         error_type = ServiceUnavailable if status in GATEWAY_ERRORS else ServiceError
         try:
             explanation = self._quote(str(json.loads(body)["error"]))
-        except (ValueError, RecursionError, LookupError, TypeError):  # such as the error page of a proxy
+        except ValueError, RecursionError, LookupError, TypeError:  # such as the error page of a proxy
             return error_type(f"HTTP {status}; start its dashboard, or check {setting}.url")
         if status == HTTPStatus.CONFLICT:
             return RestoreInProgress(explanation)
