@@ -105,12 +105,13 @@ release-check: install-servers
 
 CORE_TESTS := $(addprefix tests/,core/app core/consuming core/parts core/publishing core/topics backends/embedded integrations/cli)
 
-# Runs the core tests and those of Kafka with the oldest dependencies that pyproject.toml allows.
+# Runs the core tests and those of Kafka with the oldest dependencies that pyproject.toml allows, and that have a
+# wheel for this Python. nkeys has none at all.
 OLDEST := build/oldest
 oldest: install-servers
 	$(PYTHON) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/python -m pip install $(PIP_OPTIONS) uv
-	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct -e '.[all]'
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct --only-binary :all: --no-binary nkeys -e '.[all]'
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) -e '.[dev]'
 	$(OLDEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) tests/backends/kafka
 

@@ -261,7 +261,9 @@ def test_a_thread_that_overruns_the_stop_deadline_does_not_delay_the_exit(
         process.send_signal(signal.SIGTERM)
         assert process.wait(TIMEOUT_SECONDS) == 0
 
-    assert "still running in a thread" in log_of(tmp_path)
+    assert "some handlers did not finish in time" in log_of(tmp_path)
+    if kind == "to_thread":  # anyio's threads are daemons, so only the others need a forced exit
+        assert "still running in a thread" in log_of(tmp_path)
 
 
 def log_of(folder: Path) -> str:

@@ -72,8 +72,8 @@ def test_a_schema_of_django_tenants_applies_to_one_message(project: Project, set
     run(project, "check_tenants")
 
     for schema in ("public", "globex"):
-        assert project.rows(f"SELECT text, count(*) FROM {schema}.testapp_note GROUP BY text") == [(schema, 12)]
-    assert project.rows("SELECT count(*) FROM reliamq_processed") == [(8,)]
+        assert project.rows(f"SELECT text, count(*) FROM {schema}.testapp_note GROUP BY text") == [(schema, 14)]
+    assert project.rows("SELECT count(*) FROM reliamq_processed") == [(12,)]
 
     project.configure("DATABASES['default']['TEST'] = {'NAME': DATABASES['default']['NAME']}")
     run(project, "check_tenants_in_harness")

@@ -69,7 +69,7 @@ def test_with_pytest_django(project: Project) -> None:
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "15 passed" in done.stdout
+    assert "17 passed" in done.stdout
 
 
 @pytest.mark.full
