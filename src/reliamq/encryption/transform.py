@@ -8,12 +8,13 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Literal
 
-import anyio.to_thread
+import anyio
 
 from reliamq.encryption.envelope import Content, open_envelope, seal_envelope
 from reliamq.encryption.keys import KEY_ID, KeyCache, KeysUnavailable
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.retrying import retry
+from reliamq.runtime.threads import run_abandonable
 from reliamq.spi import EffectBusy, InvalidMessage, Message, Undecodable
 from reliamq.topics.models.classes import field_names_of
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
@@ -99,7 +100,7 @@ class Encryption(Transform):
             return self.unwrap_offline(message)
         except UnknownKey:
             if self._keys.claim_reload():
-                await anyio.to_thread.run_sync(self._keys.reload, abandon_on_cancel=True)
+                await run_abandonable(self._keys.reload)
 
         outage = self._keys.outage  # read first, because a reload in another thread may finish at any time
         try:

@@ -8,9 +8,8 @@ import os
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import Any
 
-import anyio.to_thread
-
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.threads import run_abandonable
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError, StoreUnavailable
 from reliamq.spi.arguments import need
@@ -55,7 +54,7 @@ async def _call(tenants: Tenants) -> list[Any]:
     if inspect.iscoroutinefunction(tenants):  # in a thread, a cancellation would leave its coroutine unawaited
         return list(await tenants())
 
-    result = await anyio.to_thread.run_sync(call_in_thread, abandon_on_cancel=True)
+    result = await run_abandonable(call_in_thread)
     return list(await result if inspect.isawaitable(result) else result)
 
 

@@ -16,6 +16,7 @@ import pytest
 from reliamq import Backoff, Reliamq
 from reliamq.consuming.hung_threads import GRACE_SECONDS, MAX_THREADS, MAX_TRANSACTION_SECONDS, HungThreads
 from reliamq.consuming.time_limit import TimeLimit
+from reliamq.handlers.repeatable import THREADS
 from tests.integrations.cli import RELIAMQ
 from tests.support.local_app import Order, working
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
@@ -89,6 +90,24 @@ async def test_a_worker_is_not_live_while_hung_threads_block_it(
 
         release.set()
         await eventually(lambda: sql_app.health().live and handled == set(range(count)))
+
+
+async def test_hung_threads_do_not_block_later_messages(app: Reliamq, release: ThreadEvent) -> None:
+    orders = app.topic("orders", Order)
+    handled: list[int] = []
+
+    @app.handler(orders, group="g", effects="repeatable", timeout=timedelta(seconds=1), retry=AFTER_A_MINUTE)
+    def handle(order: Order) -> None:
+        if order.number < THREADS:
+            release.wait()
+        handled.append(order.number)
+
+    async with working(app):
+        for number in range(THREADS + 1):
+            await orders.publish(Order(number=number))
+        await eventually(lambda: handled)
+
+        assert handled == [THREADS]
 
 
 @pytest.mark.full

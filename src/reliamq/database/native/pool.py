@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-import anyio.to_thread
 from sqlalchemy import Engine
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -31,6 +30,7 @@ from reliamq.database.session_state.hooks import Hooks, run_hooks
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
 from reliamq.database.urls import parse_url, read_url, shown
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
+from reliamq.runtime.threads import run_abandonable
 from reliamq.spi import ConfigurationError
 
 __all__ = ["NativePool", "require_postgresql"]
@@ -136,7 +136,7 @@ class NativePool:
             self.release(await self.acquire())
 
         if isinstance(self._engine, Engine):
-            await anyio.to_thread.run_sync(lambda: run_blocking(connect()), abandon_on_cancel=True)
+            await run_abandonable(lambda: run_blocking(connect()))
         else:
             await connect()
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-import anyio.to_thread
 from sqlalchemy import Connection, Engine, Table, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -18,6 +17,7 @@ from reliamq.database.schema.names import full_name
 from reliamq.database.schema.tables import MYSQL
 from reliamq.database.sqlite.configuration import READING, is_in_memory
 from reliamq.database.urls import shown
+from reliamq.runtime.threads import run_abandonable
 from reliamq.spi import ConfigurationError, TransactionRequired
 
 __all__ = ["verify_engine"]
@@ -58,7 +58,7 @@ async def verify_engine(engine: Engine, own: AsyncEngine, outbox: Table) -> None
         async with AsyncEngine(engine).connect() as connection:
             actual = await connection.run_sync(_locate_and_disconnect, outbox)
     else:
-        actual = await anyio.to_thread.run_sync(locate_blocking, abandon_on_cancel=True)
+        actual = await run_abandonable(locate_blocking)
 
     for name, value in expected.items():
         if actual.get(name) != value:

@@ -232,7 +232,10 @@ def check_tenants_in_harness() -> None:
     connection.set_schema("globex")
     with transaction.atomic(), run_sync(app) as stage:
         for kind in (*KINDS, "steps"):
-            stage.publish(app.topics[f"isolation-{kind}"], Job(number=0))
+            if kind == "task":
+                call_in_task.enqueue(0)
+            else:
+                stage.publish(app.topics[f"isolation-{kind}"], Job(number=0))
         stage.drain()
 
         assert seen == ["public"] * (len(KINDS) + 1), seen
