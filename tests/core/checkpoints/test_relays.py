@@ -11,6 +11,7 @@ import pytest
 from reliamq import Tenant, outbox
 from reliamq.durability.checkpoints.monitor import CheckpointMonitor
 from reliamq.spi import NotPermitted
+from reliamq_embedded.checkpoints import EmbeddedCheckpoints
 from tests.core.history.reconciling import Order, Service
 from tests.support.servers.restorable import RestorableFile
 from tests.support.tenants import sql
@@ -199,3 +200,21 @@ async def test_a_relay_stops_cleanly_if_both_timeouts_of_its_last_checkpoint_exp
 
     assert attempts
     assert outcome == [None]
+
+
+async def test_a_stopping_relay_does_not_reopen_checkpoints_that_it_has_closed(tmp_path, monkeypatch, caplog):
+    """On RabbitMQ, that would open a connection that nothing closes."""
+    reads = []
+
+    async def refuse(checkpoints, groups):
+        reads.append(groups)
+        raise NotPermitted("embedded://", "checkpoints", "grant it")
+
+    monkeypatch.setattr(EmbeddedCheckpoints, "read", refuse)
+    shop = publisher(tmp_path)
+    async with shop.running(shop.app.run_relay):
+        await place(shop)
+        await eventually(lambda: "cannot keep checkpoints on the broker" in caplog.text)
+        reads.clear()
+
+    assert reads == []

@@ -130,6 +130,7 @@ class CheckpointMonitor:
         """Monitor until cancelled. With `after_joining`, the first check may wait briefly for a worker's consumers."""
         backoff = RetryDelay(first=0.5, ceiling=5.0)
         while True:
+            pause = 0.0
             try:
                 await require_checked(self._backend)
                 async with self._backend.checkpoints() as self._broker:
@@ -151,12 +152,12 @@ class CheckpointMonitor:
                 self._outages.add(KEEP_ON_BROKER, error)
             except Exception as error:
                 self._failures.add(KEEP_ON_BROKER, error)
-                await asyncio.sleep(IDLE_WRITE_SECONDS)
+                pause = IDLE_WRITE_SECONDS
             finally:
-                self._broker = None
+                self._broker = None  # it is closed, so `finish` must not use it
                 self._read_all_at = -inf
 
-            await asyncio.sleep(backoff.longer())
+            await asyncio.sleep(pause + backoff.longer())
 
     async def _wait_for_consumers(self) -> None:
         """Let a restarted worker join its groups first. Its earlier checkpoints still reveal a loss afterwards."""
