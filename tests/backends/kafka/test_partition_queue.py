@@ -221,8 +221,11 @@ async def test_waiting_repeatedly_for_a_stalled_record_leaks_no_future() -> None
 
 
 def count_futures() -> int:
+    """Count only those of this event loop, because those of earlier tests may be freed at any time."""
     gc.collect()
-    return sum(issubclass(type(value), asyncio.Future) for value in gc.get_objects())  # isinstance loads lazy objects
+    # Not isinstance, which loads lazy objects
+    futures = [value for value in gc.get_objects() if issubclass(type(value), asyncio.Future)]
+    return sum(future.get_loop() is asyncio.get_running_loop() for future in futures)
 
 
 async def test_a_closed_queue_rejects_its_records() -> None:
