@@ -88,7 +88,7 @@ async def test_a_token_is_replaced_before_it_expires_and_used_until_then_if_the_
 ) -> None:
     """Without a valid `expires_in`, the token's own claim counts."""
     start = time.time()
-    token = jwt.encode({"exp": start + 400}, "k" * 32)
+    token = jwt.encode({"exp": start + 400}, jwt.Key.load("k" * 32, "HS256"))
     issuer.reply = 200, json.dumps({"access_token": token, "expires_in": expires_in}).encode()
     login = login_of(issuer)
 

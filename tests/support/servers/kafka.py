@@ -237,7 +237,7 @@ class KafkaCluster(Cluster):
         now = time.time()
         validity = {"iat": int(now + min(seconds, 0)), "exp": math.ceil(now + seconds)}
         payload = {**TOKEN_CLAIMS, **validity, "jti": str(uuid.uuid4()), **claims}
-        return jwt.encode(payload, self._signing_key, "RS256", headers={"kid": KEY_ID})
+        return jwt.encode(payload, jwt.Key.load(self._signing_key, "RS256"), "RS256", headers={"kid": KEY_ID})
 
     @cached_property
     def _signing_key(self) -> Any:
