@@ -4,6 +4,7 @@ Its arguments are the URL of the database, and the tenants as JSON.
 """
 
 import asyncio
+import inspect
 import json
 import os
 import sys
@@ -79,7 +80,7 @@ async def main():
             way, _, tenant = line.strip().partition(" ")
             commit = globals()[way]
             arguments = Order(account=line.strip(), number=0), tenant or None
-            await (commit(*arguments) if asyncio.iscoroutinefunction(commit) else asyncio.to_thread(commit, *arguments))
+            await (commit(*arguments) if inspect.iscoroutinefunction(commit) else asyncio.to_thread(commit, *arguments))
 
 
 asyncio.run(main())

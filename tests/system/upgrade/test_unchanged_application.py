@@ -118,7 +118,8 @@ def test_a_deploy_and_its_rollback_need_no_further_permission_or_table(productio
     assert query(postgresql_url, SCHEMA) == schema
     assert production.lines("today-worker", "lacks a permission|permission denied") == []
     assert production.lines("today", r"\bERROR\b(?!.*not by this version)") == []
-    assert production.lines(RELEASE_0_3, r"\bERROR\b(?! aiormq|.*not by this version)") == []
+    # A relay of 0.3 that may not read checkpoints leaves a connection open when it stops
+    assert production.lines(RELEASE_0_3, r"\bERROR\b(?! aiormq|.*OneShotCallback|.*not by this version)") == []
 
 
 def test_both_versions_create_the_same_tables(postgresql_url, tmp_path):
