@@ -14,7 +14,7 @@ def without_aliases(hint: Any) -> Any:
     """Return the hint that a `type` statement or `Annotated` stands for. Evaluating an alias may raise anything."""
     if typing.get_origin(hint) is Annotated:
         return without_aliases(typing.get_args(hint)[0])
-    if type(hint).__name__ == "TypeAliasType":  # typing and typing_extensions each have such a class
+    if type(hint).__name__ == "TypeAliasType":  # typing_extensions may backport the class from a later Python
         return without_aliases(hint.__value__)
     return hint
 

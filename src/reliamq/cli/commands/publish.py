@@ -22,7 +22,6 @@ from typing import Annotated, Any, cast
 from uuid import NAMESPACE_URL, uuid5
 
 import anyio
-import anyio.to_thread
 import typer
 from pydantic import RootModel
 
@@ -35,6 +34,7 @@ from reliamq.cli.output.terminal import EXIT_ERROR, EXIT_INTERRUPTED, fail, prin
 from reliamq.cli.runner import report_periodically, run_async
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
+from reliamq.runtime.threads import run_abandonable
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
 from reliamq.topics import Topic, type_name
 from reliamq.topics.models.classes import field_names_of, is_model_class, is_struct
@@ -199,7 +199,7 @@ async def _read_lines(lines: BufferedReader, limit: int) -> AsyncIterator[tuple[
     async def read() -> bytes:
         if is_file:
             return lines.readline(limit)
-        return await anyio.to_thread.run_sync(lines.readline, limit, abandon_on_cancel=True)  # a pipe may block
+        return await run_abandonable(lines.readline, limit)  # a pipe may block
 
     number = 0
     while line := await read():
