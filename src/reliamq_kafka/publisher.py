@@ -20,7 +20,17 @@ from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
 from reliamq.parts.identity import MessageIdentity, identity_of
-from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, redirected
+from reliamq.spi import (
+    NO_FOREIGN,
+    NOBODY_RECEIVES,
+    BrokerUnavailable,
+    Foreign,
+    Message,
+    Outcome,
+    Rejection,
+    RejectionReason,
+    redirected,
+)
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
@@ -91,10 +101,14 @@ class KafkaPublisher:
             batch = redirected(batch, self._external)
 
         destinations = [(topic, group, list(run)) for (topic, group), run in groupby(batch, DESTINATION)]
-        if len(destinations) > 1:
-            self._topics.prefetch({topic for topic, _, _ in destinations}.difference(self._declarations.lost))
+        topics = {topic for topic, _, _ in destinations}
+        look_up = self._look_up
+        if len(topics) > 1:
+            self._topics.prefetch(topics.difference(self._declarations.lost))
+            if any(map(self._topics.is_cached, topics)):
+                look_up = self._look_up_briefly
 
-        runs = [(await self._look_up(topic, group, started_at, deadline), run) for topic, group, run in destinations]
+        runs = [(await look_up(topic, group, started_at, deadline), run) for topic, group, run in destinations]
         records = [record for metadata, run in runs for record in self._enqueue(run, metadata, chains)]
         if not await wait_for_outcomes(records, deadline) or self._in_doubt:
             self._track_in_doubt(batch, records)
@@ -156,6 +170,15 @@ class KafkaPublisher:
             problem = "has no group"
         detail = f"topic '{topic}' {problem}, {NOBODY_RECEIVES}"
         return Rejection("", RejectionReason.UNROUTABLE, detail)
+
+    async def _look_up_briefly(
+        self, topic: str, group: str | None, started_at: float, deadline: float
+    ) -> TopicMetadata | Rejection:
+        """Like `_look_up`, but leave half of the time to the batch's other topics. A slower lookup continues."""
+        try:
+            return await self._look_up(topic, group, started_at, (started_at + deadline) / 2)
+        except BrokerUnavailable as error:
+            return Rejection("", RejectionReason.UNAVAILABLE, str(error), error)
 
     def _enqueue(
         self, messages: Sequence[Message], metadata: TopicMetadata | Rejection, chains: Chains | None

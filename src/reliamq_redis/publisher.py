@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from functools import lru_cache
 from typing import Any
 
+import anyio
 from redis.exceptions import ResponseError
 
 from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind, too_large, unroutable
@@ -97,8 +98,11 @@ class RedisPublisher:
         outcomes: dict[int, Outcome] = {}
         chains = Chains() if chained else None
         split = _SplitBatch()
+        if self._external:
+            batch = redirected(batch, self._external)
 
-        for index, message in enumerate(redirected(batch, self._external) if self._external else batch):
+        await self._prefetch_configs(batch, deadline)
+        for index, message in enumerate(batch):
             place = None if chains is None else chains.join(message)
             if place is not None and is_behind(place):
                 outcomes[index] = held_back(message.id)
@@ -122,6 +126,17 @@ class RedisPublisher:
 
     # --- routing ---------------------------------------------------------------------------------------------------
 
+    def _config_name(self, topic: str) -> str:
+        return external_config_name(topic) if topic in self._external else topic
+
+    async def _prefetch_configs(self, batch: Sequence[Message], deadline: float) -> None:
+        """Look up a batch's uncached topics in one round trip. `_destination` rejects the messages of a failed one."""
+        names = map(self._config_name, {message.topic for message in batch})
+        uncached = [name for name in names if name not in self._topics.cached]
+        if len(uncached) > 1:
+            with anyio.move_on_after(deadline - time.monotonic()):
+                await self._topics.load_together(uncached)
+
     async def _part_for(self, message: Message, slot: int, split: _SplitBatch, deadline: float) -> _StreamBatch:
         """Return the part of the batch that a message belongs to. Raises `_NotSentError`."""
         stream, config = await self._destination(message, slot, split.primaries, deadline)
@@ -141,7 +156,7 @@ class RedisPublisher:
             _NotSentError: The message is unroutable or too large, or a lookup failed.
         """
         is_external = message.topic in self._external
-        config_name = external_config_name(message.topic) if is_external else message.topic
+        config_name = self._config_name(message.topic)
         config = self._topics.cached.get(config_name)
         if config is None or message.size > config.max_message_bytes:  # the limit may have been raised
             try:
@@ -181,6 +196,9 @@ class RedisPublisher:
                 self._pool.lend(address, self._required_replicas(parts)) as connection,
             ):
                 sendable = await self._filter_confirmable(connection, address, parts, deadline)
+                if time.monotonic() >= deadline:  # a write could only end in doubt, and be stored twice
+                    raise TimeoutError
+
                 sent = True
                 calls = [((part.stream,), part.arguments) for part in sendable]
                 replies = await connection.run(PUBLISH, calls) if calls else []

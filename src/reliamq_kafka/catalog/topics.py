@@ -106,6 +106,9 @@ class TopicCache:
             if started_at > since or (metadata is not None and metadata.serves(group)):
                 return metadata
 
+    def is_cached(self, topic: str) -> bool:
+        return topic in self._cache
+
     def prefetch(self, topics: Collection[str]) -> None:
         """Start looking up the topics that are not cached, so that a batch does not wait for one after another."""
         for topic in topics:

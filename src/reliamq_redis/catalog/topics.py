@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from shlex import quote
 from typing import Any
 
@@ -270,14 +269,16 @@ class TopicCache:
         self.cached: dict[str, TopicConfig] = {}
         self._last_seen: dict[str, tuple[TopicConfig, frozenset[str]]] = {}  # with the groups; never evicted
         self._lost: set[str] = set()
+        self._failure_log = OutageLog(logger)
 
     async def load(self, topic: str) -> TopicConfig | None:
         """Call `read_config` and cache the result."""
-        config = await read_config(self._servers, topic)
+        servers = self._servers
+        config, groups = await asyncio.gather(read_config(servers, topic), read_declared_groups(servers, topic))
         if config is None:
             self.cached.pop(topic, None)
         else:
-            self._last_seen[topic] = config, await read_declared_groups(self._servers, topic)
+            self._last_seen[topic] = config, groups
             self._lost.discard(topic)
             self.cached[topic] = config
         return config
@@ -295,17 +296,20 @@ class TopicCache:
         await restore_topic(self._servers, topic, *self._last_seen[topic])
         return await self.load(topic)
 
+    async def load_together(self, topics: Collection[str]) -> None:
+        """Load several configurations in one round trip. An error is logged, and the cached value stays."""
+        await gather_all(map(self._try_load, topics))
+
     async def refresh_forever(self) -> None:
-        """Reload the cached configurations periodically, until cancelled. After an error, the cached value stays."""
-        reload = partial(self._reload, OutageLog(logger))
+        """Reload the cached configurations periodically, until cancelled."""
         while True:
             await asyncio.sleep(CACHE_REFRESH_SECONDS)
-            await gather_all(map(reload, tuple(self.cached)))
+            await self.load_together(tuple(self.cached))
 
-    async def _reload(self, failure_log: OutageLog, topic: str) -> None:
+    async def _try_load(self, topic: str) -> None:
         try:
             await self.load(topic)
         except (ResponseError, ValueError, KeyError) as error:
-            failure_log.warning("cannot reload the configuration of topic '%s': %r", topic, error)
+            self._failure_log.warning("cannot load the configuration of topic '%s': %r", topic, error)
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # publishing reports an outage
-            logger.debug("cannot reload the configuration of topic '%s': %r", topic, error)
+            logger.debug("cannot load the configuration of topic '%s': %r", topic, error)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
 
+from reliamq.spi import Confirmation, Rejection, RejectionReason
 from reliamq_kafka.backend import KafkaBackend
+from tests.backends.kafka.conftest import message
 from tests.backends.kafka.test_many_topics import consuming, declare
 from tests.backends.kafka.test_membership import publish
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.full]
@@ -79,3 +83,25 @@ async def test_slow_heartbeats_are_sent_less_often_and_reported(kafka, responses
 
         await publish(backend.settings, spec.name, 1)
         await eventually(lambda: handled)
+
+
+async def test_a_slow_lookup_of_one_topic_does_not_hold_up_the_other_topics_of_its_batch(kafka, responses):
+    backend = KafkaBackend(kafka.url, kafka.options)
+    known, new = await declare(backend, 2)
+
+    async with backend.publisher() as publisher:
+
+        async def send(batch, seconds=TIMEOUT_SECONDS):
+            return await publisher.send(batch, deadline=time.monotonic() + seconds, chained=True)
+
+        await send([message(known.name, "first", "key")])
+        responses.seconds = {"DescribeConfigsRequest": 12}
+        waiting = [message(new.name, text, "key") for text in ("one", "two")]
+        first, other, second = await send([waiting[0], message(known.name, "second", "key"), waiting[1]], seconds=10)
+
+        assert isinstance(other, Confirmation)
+        assert isinstance(first, Rejection)
+        assert (first.reason, second.reason) == (RejectionReason.UNAVAILABLE, RejectionReason.BEHIND)
+
+        responses.seconds = {}
+        assert {type(outcome) for outcome in await send(waiting)} == {Confirmation}

@@ -6,9 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from reliamq.spi import Ack, Confirmation, InDoubt
+from reliamq.spi import Ack, Confirmation, InDoubt, Rejection
 from reliamq_redis.backend import RedisBackend
-from tests.backends.redis.helpers import deadline_in, make_message, receive
+from tests.backends.redis.helpers import deadline_in, declare, make_message, receive
+from tests.support.servers.round_trips import CountingProxy, RoundTrips
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("redis"), pytest.mark.full]
@@ -53,3 +54,33 @@ async def test_a_publisher_whose_deadlines_pass_keeps_its_connections_and_gets_t
         proxy.heal()
         assert isinstance(await send(TIMEOUT_SECONDS), Confirmation)
         assert proxy.connections == proxy.accepted > connections
+
+
+async def test_the_first_batch_for_thirty_topics_does_not_look_them_up_one_by_one(servers, settings):
+    topics = [await declare(settings, "g") for _ in range(30)]
+    ports = servers.ports[servers.primary]
+    round_trips = RoundTrips()
+
+    with CountingProxy(ports.proxied, ports.plain, round_trips) as proxy:
+        async with RedisBackend(servers.proxied_url).publisher() as publisher:
+            proxy.delay(0.01)
+            before = round_trips.sequential
+            batch = [make_message(topic, "first") for topic in topics]
+            outcomes = await publisher.send(batch, deadline=deadline_in(TIMEOUT_SECONDS))
+
+    assert {type(outcome) for outcome in outcomes} == {Confirmation}
+    assert round_trips.sequential - before < len(topics)
+
+
+async def test_a_message_is_not_written_after_its_deadline(servers, topic):
+    backend = RedisBackend(servers.url)
+    async with backend.publisher() as publisher:
+        await publisher.send([make_message(topic, "first")], deadline=deadline_in(TIMEOUT_SECONDS))
+        (outcome,) = await publisher.send([make_message(topic, "late")], deadline=deadline_in(0))
+        await publisher.send([make_message(topic, "last")], deadline=deadline_in(TIMEOUT_SECONDS))
+
+    async with backend.subscription(topic, "g", lease=timedelta(seconds=30)) as consumer:
+        deliveries = await receive(consumer, 2)
+
+    assert isinstance(outcome, Rejection)
+    assert [delivery.message.body for delivery in deliveries] == [b"first", b"last"]
