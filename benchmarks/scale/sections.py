@@ -114,7 +114,8 @@ def _hot_key(results: Results) -> Iterator[str]:
     yield table(("Broker", "Version", *latencies, "The burst takes, s"), rows)
     yield paragraph("""
         RabbitMQ and NATS confirm the messages of a key one by one, so the relay limits each key's share of a batch.
-        Kafka and Redis need no such limit.""")
+        Kafka and Redis need no such limit. Their delay comes from sharing the machine and the servers with the
+        burst.""")
 
 
 def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:

@@ -142,7 +142,7 @@ def _slow_table(results):
         if result is None:
             return "not run"
         if result.failures:
-            return "**FAILED**"
+            return f"**FAILED**: {result.failures[0]}"
         return f"{result.effects / result.offered:.0%}, {result.resume_seconds:.0f} s, {result.normal_seconds:.0f} s"
 
     header = ["Fault", *SLOW_BROKERS.values()]
