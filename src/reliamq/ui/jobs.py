@@ -210,6 +210,8 @@ class JobRunner:
         except Exception as error:  # reported on the job's page and in the log
             job.state = "failed"
             job.trouble = describe_cause(error)
+        finally:
+            self._on_finished()  # in `_finish`, a request could see the final state first, and then an outdated list
 
     def _finish(self, job: Job, key: object) -> None:
         del self._tasks[job.id]
@@ -219,7 +221,6 @@ class JobRunner:
 
         reason = f": {as_json(job.trouble)}" if job.trouble else ""
         logger.warning("job %s of %s is %s after %d messages%s", job.id, as_json(job.by), job.state, job.done, reason)
-        self._on_finished()
 
     async def _run_order(self, job: Job, order: Order) -> None:
         refs = await self._run_batch(job, order, None)
