@@ -49,8 +49,9 @@ class ElasticPool:
 
     Attributes:
         soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when there
-            has been no checkout for two seconds. Only maintenance jobs and work of low priority wait for the connection
-            of a job. None means no wait. Only an async engine can have a limit.
+            has been no checkout for two seconds. It then opens one connection at a time, and pauses for as long as that
+            took, because connecting costs an overloaded server far more than a query. Only maintenance jobs and work
+            of low priority wait for the connection of a job. None means no wait. Only an async engine can have a limit.
     """
 
     def __init__(self, engine: Engine, *, waits_for_server: bool = False) -> None:
@@ -61,7 +62,9 @@ class ElasticPool:
         self._lock = threading.Lock()
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
+        self._pending_connects = 0
         self._last_checkout_at = -math.inf
+        self._may_connect_at = -math.inf
         self._held_by_jobs: set[ConnectionPoolEntry] = set()
         self._queue = asyncio.Lock()
         self._job_queue = asyncio.Lock()
@@ -142,6 +145,8 @@ class ElasticPool:
         with self._lock:
             self._pending_checkouts += 1
         try:
+            if self.soft_limit is not None and self._has_no_free_connection():
+                return self._open_connection(connect)
             return connect()
         except BaseException:
             prefer_open_entries(self._pool)
@@ -151,19 +156,38 @@ class ElasticPool:
             with self._lock:
                 self._pending_checkouts -= 1
 
+    def _open_connection(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
+        started_at = time.monotonic()
+        self._pending_connects += 1
+        try:
+            return connect()
+        finally:
+            self._pending_connects -= 1
+            self._may_connect_at = time.monotonic() + (time.monotonic() - started_at)
+            self._wake_queues()
+
+    def _has_no_free_connection(self) -> bool:
+        return self._pool.checkedout() >= len(self._returned_at) + self._pending_connects
+
     def _is_at_limit(self) -> bool:
         if self.soft_limit is None:
             return False
 
         limit = self.soft_limit if may_wait_for_jobs() else self.soft_limit + len(self._held_by_jobs)
-        return self._pool.checkedout() >= max(limit, len(self._returned_at))
+        return self._pool.checkedout() >= limit and self._has_no_free_connection()
 
     async def _wait_for_return(self, queue: asyncio.Lock) -> None:
         async with queue:
-            with anyio.move_on_after(self._last_checkout_at + GROWTH_DELAY_SECONDS - time.monotonic()):
-                while self._is_at_limit():
-                    self._next_change = self._next_change or asyncio.Event()
+            growth_at = self._last_checkout_at + GROWTH_DELAY_SECONDS
+            while self._is_at_limit() and (seconds := self._seconds_until_growth(growth_at)) > 0:
+                self._next_change = self._next_change or asyncio.Event()
+                with anyio.move_on_after(seconds):
                     await self._next_change.wait()
+
+    def _seconds_until_growth(self, growth_at: float) -> float:
+        if self.has_open():  # otherwise none can be returned, as in an outage
+            growth_at = math.inf if self._pending_connects else max(growth_at, self._may_connect_at)
+        return growth_at - time.monotonic()
 
     def _note_checkout(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
         self._returned_at[entry] = math.inf

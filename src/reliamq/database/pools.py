@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Protocol
 
+from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.engines import open_background_engine, open_engine
+from reliamq.database.replies import on_reply
 from reliamq.database.sqlite.configuration import is_in_memory
+from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import keep_until_it_ends
 
@@ -75,13 +79,22 @@ async def open_shrinking_engine(url: str) -> AsyncIterator[AsyncEngine]:
                 yield engine
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SharedEngine:
-    """An engine that has one connection until a slow query holds it. An in-memory database has no pool or timer."""
+    """An engine that has one connection until a slow query holds it. An in-memory database has no pool or timer.
+
+    Attributes:
+        replied_at: When the server last replied to SQLAlchemy on any of the connections, on the monotonic clock.
+    """
 
     engine: AsyncEngine
     pool: ElasticPool | None = None
     timer: IdleTimer | None = None
+    replied_at: float = -math.inf
+
+    def record_reply(self) -> None:
+        self.replied_at = time.monotonic()
+        note_reply()
 
     def serve_tenants(self, count: int) -> None:
         """Allow a connection for each tenant, and keep no idle one, because there may be hundreds of databases."""
@@ -100,7 +113,11 @@ async def _open_shared_engine(url: str) -> AsyncIterator[SharedEngine]:
         pool = ElasticPool(engine.sync_engine)
         pool.soft_limit = 1
         with closing(IdleTimer(pool, SHARED_IDLE_SECONDS)) as timer:
-            yield SharedEngine(engine, pool, timer)
+            shared = SharedEngine(engine, pool, timer)
+            on_reply(engine, shared.record_reply)
+            # Otherwise the wait for a connection could leave a statement too little time, and its timeout closes it
+            event.listen(engine.sync_engine, "checkout", lambda *_: note_reply())
+            yield shared
 
 
 shared_engines = Shared(_open_shared_engine)

@@ -23,6 +23,7 @@ from reliamq.database.pools import shared_engines
 from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_database_error
 from reliamq.runtime.fair_limiter import FairLimiter
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.tasks import end_tasks, log_task_error, run_shielded
 from reliamq.telemetry import otel
@@ -118,7 +119,7 @@ class ConnectionBudget:
 
     async def _count_spare(self, engine: AsyncEngine) -> int | None:
         """Return how many more connections workers may take, or None if no limit is known."""
-        async with asyncio.timeout(TIMEOUT_SECONDS), engine.connect() as connection:
+        async with inactivity_timeout(TIMEOUT_SECONDS), engine.connect() as connection:
             query = SPARE_CONNECTIONS.get(engine.dialect.name)
             if query is None or connection.info[IS_BEHIND_POOLER]:  # a pooler has its own queue
                 return None

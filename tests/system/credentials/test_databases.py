@@ -153,7 +153,7 @@ async def test_a_database_that_rejects_a_login_is_still_reachable(role: Role, pa
     role.account.set_password(NEW_PASSWORD)
     monitor = DatabaseMonitor()
     for _ in range(UNREACHABLE_AFTER_TICKS):
-        await monitor._tick()
+        await monitor._tick(replied_at=0)
 
     await monitor._probe_if_silent(url)
 

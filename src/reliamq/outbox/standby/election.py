@@ -19,11 +19,13 @@ import anyio
 
 from reliamq.database import open_engine
 from reliamq.database.pools import shared_engines
+from reliamq.database.replies import on_reply
 from reliamq.outages import is_outage
 from reliamq.outbox.standby.locks import ACTIVE_RELAYS, BehindPooler, RelayLocks
 from reliamq.outbox.wakeup.forwarder import Forwarder
 from reliamq.runtime.backoff import with_jitter
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.inactivity import inactivity_timeout, note_reply
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import background_tasks, run_until
 from reliamq.runtime.waits import Reason
@@ -67,6 +69,7 @@ async def run_when_elected(
         stop: Ends the call.
     """
     async with shared_engines.use(url) as shared, open_engine(url, pool_size=1) as own:
+        on_reply(own, note_reply)
         locks = RelayLocks(shared.engine, own, tables, deployment)
         election = _Election(locks, health)
         forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)
@@ -182,7 +185,7 @@ class _Election:
     async def _round(self) -> AsyncIterator[None]:
         """Handle the errors of the block. An outage activates no relay, which would only need more connections."""
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with inactivity_timeout(TIMEOUT_SECONDS):
                 yield
         except Exception as error:
             await self._locks.release()

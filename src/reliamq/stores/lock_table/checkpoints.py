@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Literal
@@ -17,6 +17,7 @@ from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.access import connect_for_reading, read_committed
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.access import LockTable
@@ -48,7 +49,7 @@ class DatabaseCheckpoints(LockTable):
         self._broker_url = broker_url
 
     async def read(self, groups: Sequence[GroupKey]) -> DatabaseState:
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
+        async with self._reading() as connection:
             return await self._read(connection, groups, locks=False)
 
     async def reserve(
@@ -91,7 +92,7 @@ class DatabaseCheckpoints(LockTable):
 
     async def read_outbox_id(self) -> int | None:
         """Return the result of `outbox_id` without writing, or None if it has never been called."""
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
+        async with self._reading() as connection:
             stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
         return stored
 
@@ -106,14 +107,14 @@ class DatabaseCheckpoints(LockTable):
     async def noticed_losses(self) -> Mapping[Literal["database", "broker"], float]:
         """Return the Unix time at which a loss was last noticed, for each kind of server that has had one."""
         query = select(self._table).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
+        async with self._reading() as connection:
             rows = (await connection.execute(query)).all()
         return {"database" if row.name == LAST_LOSS else "broker": row.token / 1000 for row in rows}
 
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
         query = select(self._table, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
-        async with asyncio.timeout(TIMEOUT_SECONDS), connect_for_reading(self._engine, autocommit=True) as connection:
+        async with self._reading() as connection:
             row = (await connection.execute(query)).first()
         return None if row is None else RecordedLoss(row.token / 1000 - row.until, float(row.now) - row.token / 1000)
 
@@ -121,13 +122,19 @@ class DatabaseCheckpoints(LockTable):
         """Return whether an error means that the table or a permission is missing."""
         return isinstance(error, ConfigurationError) or self._is_missing(error)
 
+    @asynccontextmanager
+    async def _reading(self) -> AsyncIterator[AsyncConnection]:
+        reader = connect_for_reading(self._engine, autocommit=True)
+        async with inactivity_timeout(TIMEOUT_SECONDS), reader as connection:
+            yield connection
+
     async def _write[T](self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         async def with_idle_timeout(connection: AsyncConnection) -> T:
             await set_idle_timeout(connection)
             return await change(connection)
 
         with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
+            async with inactivity_timeout(TIMEOUT_SECONDS):
                 return await self._transact(with_idle_timeout)
 
     async def _reserve(

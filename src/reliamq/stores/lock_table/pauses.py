@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.access import connect_without_transaction
 from reliamq.database.urls import shown
 from reliamq.outbox.autocommit import reader_of
+from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.access import LockTable
@@ -96,7 +96,7 @@ class SqlPauses(LockTable):
 
         with self._reporting_outages(), permanent_errors(url):
             try:
-                async with asyncio.timeout(seconds):
+                async with inactivity_timeout(seconds):
                     yield
             except DBAPIError as error:
                 if not self._is_missing(error):
