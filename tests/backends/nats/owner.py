@@ -9,6 +9,7 @@ from typing import Any
 import nats
 from nats.js import JetStreamContext
 
+from tests.backends.nats.streams import add_stream
 from tests.support.external_topics import Record
 from tests.support.servers.nats import NatsCluster
 
@@ -53,7 +54,7 @@ class NatsOwner:
 async def open_owner(servers: NatsCluster, topic: str) -> AsyncIterator[NatsOwner]:
     async with await nats.connect(servers.addresses) as client:
         streams = client.jetstream(timeout=30)
-        await streams.add_stream(name=topic, subjects=[f"{topic}.>"], num_replicas=len(servers.servers))
+        await add_stream(streams, name=topic, subjects=[f"{topic}.>"], num_replicas=len(servers.servers))
         await streams.add_consumer(topic, durable_name=DURABLE, ack_policy="all")
         yield NatsOwner(streams, topic)
         await streams.delete_stream(topic)
