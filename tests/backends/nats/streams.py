@@ -1,9 +1,15 @@
 """Creates streams with nats-py on servers that earlier tests have used."""
 
+import logging
+from functools import partial
+
 from nats.js.errors import ServerError
 
+from reliamq.runtime.retrying import retry
+
+logger = logging.getLogger(__name__)
+
 STORE_NOT_CREATED = 10049
-RETRIES = 4
 
 
 async def add_stream(jetstream, **config):
@@ -11,11 +17,9 @@ async def add_stream(jetstream, **config):
 
     A server does that in the background after the last stream of an account was deleted, as it is between two tests.
     """
-    for _ in range(RETRIES):
-        try:
-            return await jetstream.add_stream(**config)
-        except ServerError as error:
-            if error.err_code != STORE_NOT_CREATED:
-                raise
-
-    return await jetstream.add_stream(**config)
+    return await retry(
+        partial(jetstream.add_stream, **config),
+        when=lambda error: isinstance(error, ServerError) and error.err_code == STORE_NOT_CREATED,
+        on_retry=partial(logger.info, "cannot create the stream; retrying: %s"),
+        max_wait=1.0,
+    )
