@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from pydantic import BaseModel
 
-from reliamq.spi import Message
-from reliamq.topics import Topic
+lazy from reliamq.spi import Message
+lazy from reliamq.topics import Topic
 
 TEXT = "x" * 150
 

@@ -43,7 +43,7 @@ def emptied(cluster: Cluster) -> Iterator[Cluster]:
 @contextmanager
 def direct(cluster: Cluster, server: PostgresqlServer, topics: int, version: str) -> Iterator[Deployment]:
     """Yield a deployment without processes. Each topic has its own group."""
-    with emptied(cluster) as empty, _deployed(empty.url, empty.options, empty, server, topics, version) as deployment:
+    with emptied(cluster) as empty, deployed_on(empty, server, topics, version, "deploy") as deployment:
         yield deployment
 
 
@@ -71,17 +71,23 @@ def proxied(
         for proxy in proxies.all:
             stack.enter_context(proxy)
 
-        deployment = stack.enter_context(_deployed(cluster.proxied_url, options, cluster, server, topics, version))
+        broker = _url_with(cluster.proxied_url, options)
+        deployment = stack.enter_context(deployed_on(cluster, server, topics, version, "deploy", broker))
         deployment.set(RELIAMQ_DATABASE=deployment.database.url.replace(f":{server.port}/", f":{database_port}/"))
         yield deployment, proxies
 
 
 @contextmanager
-def _deployed(
-    url: str, options: dict[str, object], cluster: Cluster, server: PostgresqlServer, topics: int, version: str
+def deployed_on(
+    cluster: Cluster, server: PostgresqlServer, topics: int, version: str, part: str, broker: str | None = None
 ) -> Iterator[Deployment]:
-    broker = f"{url}?{urlencode(options)}".rstrip("?")
-    name = f"deploy-{cluster.name}-{version}"
+    """Yield a deployment for a part of the benchmarks. `broker` replaces the cluster's URL."""
+    broker = broker or _url_with(cluster.url, cluster.options)
+    name = f"{part}-{cluster.name}-{version}"
     with deployed(name, server, topics, broker, cluster.durability, version=version) as deployment:
         deployment.set(SCALE_GROUP="{topic}")
         yield deployment
+
+
+def _url_with(url: str, options: dict[str, object]) -> str:
+    return f"{url}?{urlencode(options)}".rstrip("?")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
@@ -16,7 +16,7 @@ from tests.system.migration.brokers import run_broker
 from tests.system.scale.checker import wrong_effects
 from tests.system.scale.database import database_server
 from tests.system.scale.deployment import deployed
-from tests.system.scale.processes import WEB_PORTS, ProcessFailed
+from tests.system.scale.processes import WEB_PORTS, ProcessFailed, cpu_seconds_of
 from tests.system.scale.traffic import Traffic
 
 from benchmarks.steady import flatness
@@ -47,7 +47,7 @@ class Service:
             flatness.DATABASE_CONNECTIONS: server.port,
             flatness.BROKER_CONNECTIONS: urlsplit(broker.url).port,
         }
-        self._postmaster = psutil.Process(int((server.data / "postmaster.pid").read_text().split()[0]))
+        self._postmaster = psutil.Process(server.pid)
         self._metrics_ports = free_ports(WORKERS, WEB_PORTS)
 
         self._deployment = stack.enter_context(
@@ -122,10 +122,5 @@ class Service:
         return len(set().union(*wrong.values()))
 
     def _cpu_seconds(self) -> dict[str, float]:
-        database = sum(self._postmaster.cpu_times()[:4])  # includes the sessions that have ended
-        for session in self._postmaster.children():
-            with suppress(psutil.NoSuchProcess):
-                database += sum(session.cpu_times()[:2])
-
         application = sum(process.cpu_seconds() for process in self._processes)
-        return {flatness.CPU: application, flatness.DATABASE_CPU: database}
+        return {flatness.CPU: application, flatness.DATABASE_CPU: cpu_seconds_of(self._postmaster)}

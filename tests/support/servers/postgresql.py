@@ -41,6 +41,11 @@ class PostgresqlServer:
         self.data = folder / "data"
         self._numbers = itertools.count(1)
 
+    @property
+    def pid(self) -> int:
+        """The process id of the postmaster."""
+        return int((self.data / "postmaster.pid").read_text().split()[0])
+
     def url(self, database: str, port: int | None = None) -> str:
         """Return the URL of a database, optionally on another port, such as a proxy's."""
         port = port or self.port

@@ -66,9 +66,12 @@ class Deployment:
         self._environment |= variables
 
     def declare(self) -> None:
-        process = self.start("declare", [*RELIAMQ, "declare", APP])
+        self.run_to_end("declare", [*RELIAMQ, "declare", APP])
+
+    def run_to_end(self, name: str, command: Sequence[str]) -> None:
+        process = self.start(name, command)
         self._running.remove(process)
-        self.wait(process.has_finished, "the declaration")
+        self.wait(process.has_finished, f"the exit of {name}")
 
     def start(self, name: str, command: Sequence[str]) -> Process:
         return self._add(Process(name, command, self._environment_of(name), self.folder))

@@ -23,6 +23,15 @@ class ProcessFailed(Exception):
     """A process exited unexpectedly."""
 
 
+def cpu_seconds_of(process: psutil.Process) -> float:
+    """Return the CPU time of a process and its descendants, including those that have ended."""
+    seconds = sum(process.cpu_times()[:4])
+    for descendant in process.children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            seconds += sum(descendant.cpu_times()[:4])
+    return seconds
+
+
 class Process:
     """A program that writes `NAME.log` and the health file `NAME.health` in a folder."""
 
