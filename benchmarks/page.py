@@ -18,6 +18,7 @@ from benchmarks.figures import spread
 from benchmarks.job.broker_section import COMPARISON
 from benchmarks.job.sections import MAIN_JOB, PICTURE, PRODUCTION
 from benchmarks.markdown import join, paragraph, table
+from benchmarks.ordinary.section import ORDINARY_DAY
 from benchmarks.results import Results
 from benchmarks.scale import sections as scale
 from benchmarks.section import Section
@@ -73,6 +74,7 @@ def _switches(results: Results) -> Iterator[str]:
 
 SECTIONS = (
     COMPARISON,
+    ORDINARY_DAY,
     MAIN_JOB,
     PRODUCTION,
     Section("## uvloop, metrics and traces", "switches", _switches, has_rounds=True),

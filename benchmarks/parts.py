@@ -46,9 +46,9 @@ _COMPARISON = {
     f"comparison-{broker}": Part("benchmarks.job.comparison:measure_broker", 2400, broker, (broker,))
     for broker in PAIRS
 }
-_IDLE = {
-    f"idle-{broker}": Part("benchmarks.scale.idle:measure", 900, arguments=(broker,))
-    for broker in ("redis", "kafka", "rabbitmq", "postgresql")
+_ORDINARY = {
+    f"ordinary-{broker}": Part("benchmarks.ordinary.measurements:measure", 2400, arguments=(broker,))
+    for broker in ("redis", "kafka", "rabbitmq")
 }
 _SYSTEM = {
     f"system-{broker}": Part("benchmarks.scale.system:measure", 6000, arguments=(broker,))
@@ -63,15 +63,14 @@ _HOT_KEY = {
     for broker in ("redis", "kafka", "rabbitmq", "nats")
 }
 _SCALE = {
-    **_IDLE,
     "fairness": Part("benchmarks.scale.fairness:measure", 600),
     **_HOT_KEY,
-    "neighbors": Part("benchmarks.scale.neighbors:measure", 900),
     **_SYSTEM,
 }
 
 PARTS = {
     **_COMPARISON,
+    **_ORDINARY,
     "job": Part("benchmarks.job.comparison:measure_postgresql", 2400),
     "production": Part("benchmarks.production:measure", 480),
     "switches": Part("benchmarks.switches:measure", 240, "redis"),
@@ -82,11 +81,11 @@ PARTS = {
 """Each has its own basis of comparison, so it can be measured and published separately."""
 
 GROUPS = {
-    "all": [*_COMPARISON, "job", "production", "switches", *_DEPLOY, *_SCALE],
+    "all": [*_COMPARISON, *_ORDINARY, "job", "production", "switches", *_DEPLOY, *_SCALE],
     "comparison": list(_COMPARISON),
+    "ordinary": list(_ORDINARY),
     "deploy": list(_DEPLOY),
     "scale": list(_SCALE),
-    "idle": list(_IDLE),
     "hot-key": list(_HOT_KEY),
     "system": list(_SYSTEM),
     **{name: [name] for name in PARTS},

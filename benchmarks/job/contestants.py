@@ -99,7 +99,6 @@ def on_broker(broker: str) -> list[Contestant]:
 
 SESSION = Contestant("session", "reliamq", _RELIAMQ, phases=("full", "rate", "key"))
 PRODUCTION = Contestant("production", "reliamq, production profile", _RELIAMQ, _PRODUCTION)
-BESIDE_IDLE_TOPICS = Contestant("idle-topics", "reliamq", f"{_PACKAGE}.idle_topics:IdleTopicsJob", phases=("full",))
 PGQUEUER_SESSION = Contestant("pgqueuer-session", "pgqueuer", _PGQUEUER, {"library": "session"})
 
 ASYNCPG_SESSION = Contestant("asyncpg-session", "reliamq", _RELIAMQ, _ON_ASYNCPG)
@@ -149,5 +148,5 @@ ON_POSTGRESQL = (
     PGQUEUER_ONE_PROCESS,
     DJANGO,
 )
-OTHERS = (PRODUCTION, BESIDE_IDLE_TOPICS, SYNC.with_sentry(), ASYNC.with_sentry(), PRODUCTION.with_sentry())
+OTHERS = (PRODUCTION, SYNC.with_sentry(), ASYNC.with_sentry(), PRODUCTION.with_sentry())
 """Further choices of `python -m benchmarks.job`."""

@@ -19,9 +19,6 @@ KEYS_PER_CALLER = 4
 """In a turn with kills, each caller has its own keys, so that the orders of a key have a defined sequence."""
 RECOVERY_SECONDS = 6
 """Every lease and redelivery timeout in a turn with kills. Kafka allows no shorter session."""
-IDLE_TOPICS = 99
-QUIET_SECONDS = 3
-"""One contestant has this many further topics, whose last message was this long before its turn."""
 
 PRODUCER = "producer"
 RELAY = "relay"

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import metadata
+from urllib.parse import urlsplit
 
 import psutil
-from tests.integrations.cli import RELIAMQ
 from tests.support.run import supervised_run
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.kafka import KafkaCluster
@@ -18,11 +17,11 @@ from tests.support.servers.postgresql import PostgresqlServer
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.system.scale import checker
 from tests.system.scale.database import database_server
-from tests.system.scale.deployment import Deployment
-from tests.system.scale.processes import Process, cpu_seconds_of
+from tests.system.scale.processes import cpu_seconds_of
 
 from benchmarks.deploy.service import CLUSTERS, deployed_on, emptied
 from benchmarks.figures import OURS, Figures
+from benchmarks.ordinary.service import PEERS, Service
 from benchmarks.ordinary.workload import route_of
 from benchmarks.scale.versions import VERSIONS, released_version
 
@@ -31,12 +30,9 @@ SERVER_CPU = "The servers' CPU per order, ms"
 MEMORY = "Memory of a worker, MiB"
 LATENCIES = "Latency, ms"
 MEDIAN_LATENCY = "p50, ms"
+DATABASE_CONNECTIONS = "Database connections of a worker"
+BROKER_CONNECTIONS = "Broker connections of a worker"
 
-WORKERS = 2
-SERVICE = "benchmarks.ordinary.reliamq"
-PEER_SERVICE = "benchmarks.ordinary.faststream"
-PEERS = {"FastStream": (), "faststream-outbox": ("outbox",)}
-"""The flags of each peer's program."""
 LIBRARIES = {**VERSIONS, **dict.fromkeys(PEERS, "today")}
 """The version of reliamq on the path of each library's processes."""
 
@@ -63,49 +59,18 @@ REAL = Size()
 QUICK = Size(topics=3, settling_seconds=1, seconds=2, rounds=1)
 
 
-@dataclass(frozen=True)
-class Service:
-    """The running processes of one library."""
-
-    deployment: Deployment
-    producer: Process
-    workers: list[Process]
-
-    def order_numbers(self) -> set[int]:
-        return set(self.deployment.database.query("SELECT array(SELECT number FROM events)"))
-
-    def cpu_seconds(self) -> float:
-        return sum(process.cpu_seconds() for process in (self.producer, *self.workers))
-
-    def mebibytes_per_worker(self) -> float:
-        """Return the proportional set size, in which a page that processes share is divided between them."""
-        members = [member for worker in self.workers for member in worker.family()]
-        return sum(member.memory_full_info().pss for member in members) / len(self.workers) / 2**20
-
-
 @contextmanager
 def running(cluster: Cluster, server: PostgresqlServer, size: Size, name: str, version: str) -> Iterator[Service]:
     """Yield a library's service, whose producer has begun to place orders."""
     with emptied(cluster) as empty, deployed_on(empty, server, size.topics, version, "ordinary") as deployment:
-        client_url = empty.amqp_url() if isinstance(empty, RabbitmqCluster) else empty.url
-        deployment.set(ORDINARY_RATE=str(size.rate), ORDINARY_CLIENT_URL=client_url)
-        if name in PEERS:
-            declare, produce, work = (
-                [sys.executable, "-m", PEER_SERVICE, role, *PEERS[name]] for role in ("declare", "produce", "work")
-            )
-            deployment.run_to_end("declare", declare)
-        else:
-            produce = [sys.executable, "-m", SERVICE]
-            work = [*RELIAMQ, "run", f"{SERVICE}:app", "--relay"]
+        deployment.set(ORDINARY_CLIENT_URL=empty.amqp_url() if isinstance(empty, RabbitmqCluster) else empty.url)
+        service = Service(deployment, name)
+        service.start_producer(size.rate)
+        yield service
 
-        workers = []
-        for number in range(WORKERS):
-            options = [] if name in PEERS else [f"--health-file=worker-{number}.health"]
-            workers.append(deployment.start(f"worker-{number}", [*work, *options]))
-            deployment.wait_until_ready(workers[-1])
-        producer = deployment.start("producer", produce)
-        deployment.wait_until_ready(producer)
-        yield Service(deployment, producer, workers)
+
+def _ports_of(cluster: Cluster) -> list[int]:
+    return [int(address.rpartition(":")[2]) for address in urlsplit(cluster.url).netloc.split(",")]
 
 
 def _server_cpu_seconds(cluster: Cluster, server: PostgresqlServer) -> float:
@@ -127,6 +92,8 @@ def _take_turn(
         server_seconds += _server_cpu_seconds(cluster, server)
         measured = service.order_numbers() - earlier
         figures.add(f"{MEMORY}: {name}", service.mebibytes_per_worker())
+        figures.add(f"{DATABASE_CONNECTIONS}: {name}", service.connections_per_worker([server.port]))
+        figures.add(f"{BROKER_CONNECTIONS}: {name}", service.connections_per_worker(_ports_of(cluster)))
 
         deployment.stop(service.producer)
         keys = {number: route_of(number, size.topics)[1] for number in service.order_numbers()}

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from tests.system.scale import scenario
 from tests.system.scale.database import MAX_CONNECTIONS, SLOW_SECONDS
 
 from benchmarks.figures import MIN_ROUNDS, OURS, Figures, spread
-from benchmarks.job.workload import IDLE_TOPICS, QUIET_SECONDS, THROUGHPUT, TOTAL_CPU
 from benchmarks.markdown import bullets, count, median, paragraph, percentiles, ratio, table
 from benchmarks.parts import BROKERS
 from benchmarks.results import Results
-from benchmarks.scale import fairness, hot_key, idle, neighbors, system
+from benchmarks.scale import fairness, hot_key, system
 from benchmarks.scale.versions import RELEASED, VERSIONS
 from benchmarks.section import Section
-
-TITLES = BROKERS | {"postgresql": "PostgreSQL"}
 
 
 def _phase_cells(figures: Figures, phase: str) -> Iterator[str]:
@@ -38,7 +35,7 @@ def _restart_cells(figures: Figures) -> Iterator[str]:
 def _system(results: Results) -> Iterator[str]:
     size = scenario.REAL
     rows = [
-        (f"{TITLES[broker]}, {topics} topics", phase, *_phase_cells(results[f"system-{broker}"].figures, phase))
+        (f"{BROKERS[broker]}, {topics} topics", phase, *_phase_cells(results[f"system-{broker}"].figures, phase))
         for broker, topics in size.topics.items()
         for phase in (scenario.STEADY, scenario.BACKLOG, scenario.RESTART, scenario.RESTARTED)
     ]
@@ -67,7 +64,7 @@ def _system(results: Results) -> Iterator[str]:
     )
     yield table(
         ("Broker", f"{RELEASED.capitalize()}: p50 / p99 / longest, ms", f"{OURS}'s p99 ÷ {RELEASED}"),
-        [(TITLES[broker], *_restart_cells(results[f"system-{broker}"].figures)) for broker in size.topics],
+        [(BROKERS[broker], *_restart_cells(results[f"system-{broker}"].figures)) for broker in size.topics],
     )
 
 
@@ -100,7 +97,7 @@ def _hot_key_cells(figures: Figures, name: str) -> Iterator[str]:
 
 def _hot_key(results: Results) -> Iterator[str]:
     rows = [
-        (TITLES[broker], name, *_hot_key_cells(results[f"hot-key-{broker}"].figures, name))
+        (BROKERS[broker], name, *_hot_key_cells(results[f"hot-key-{broker}"].figures, name))
         for broker in hot_key.CLUSTERS
         for name in VERSIONS
     ]
@@ -118,70 +115,8 @@ def _hot_key(results: Results) -> Iterator[str]:
         burst.""")
 
 
-def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:
-    for metric in metrics:
-        values = figures.get(f"{metric}: {name}")
-        yield count(values) if metric in (idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS) else median(values)
-
-        if metric == metrics[0]:
-            (released,) = figures.get(f"{metric}: {RELEASED}", [None])
-            yield ratio(values[0] if values else None, released)
-
-
-def _idle_table(results: Results, *metrics: str, with_peers: bool) -> str:
-    """Return a table in which the first metric is also divided by that of the last release."""
-    rows = [
-        (TITLES[broker], name, *_idle_cells(results[f"idle-{broker}"].figures, name, metrics))
-        for broker, peer in idle.PEERS.items()
-        for name in ((*VERSIONS, peer) if with_peers else VERSIONS)
-    ]
-    return table(("Broker", "Library", metrics[0], f"÷ {RELEASED}", *metrics[1:]), rows)
-
-
-def _idle(results: Results) -> Iterator[str]:
-    size = idle.REAL
-    costs = (idle.CPU, idle.STATEMENTS, idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS)
-
-    yield paragraph(f"""
-        The service has {size.topics} topics, and runs as `reliamq run --relay --health-file` with the production
-        profile: a supervisor, a worker and a relay. Each topic gets one message. {size.settling_seconds:g} s later, the
-        three libraries are measured side by side for {size.seconds:g} s. The CPU time excludes the servers. Kafka has
-        three nodes, RabbitMQ has one, and Redis has a replica.""")
-    yield _idle_table(results, *costs, with_peers=True)
-    yield paragraph("""
-        The peers do less. Each is one process with empty handlers, and without a relay, an inbox, reconciliation or
-        health checks. FastStream uses no database. Most of reliamq's statements come from continuous reconciliation,
-        which keeps reading the inbox to detect a restored database.""")
-    yield paragraph(f"""
-        The first start creates the topics and tables, and ends when the service is ready. The first message comes from
-        a separate web process after the {size.settling_seconds + size.seconds:g} quiet seconds. Both are single
-        measurements. The last column is the median of the next {idle.OTHER_TOPICS} messages, each on a topic that was
-        still quiet. Latency runs from commit to commit.""")
-    yield _idle_table(results, idle.FIRST_START, idle.FIRST_MESSAGE, idle.OTHER_FIRST_MESSAGES, with_peers=False)
-
-
-def _neighbors(results: Results) -> Iterator[str]:
-    figures = results["neighbors"].figures
-    rows = [
-        (
-            name,
-            *(spread(figures.get(contestant.label(THROUGHPUT), [])) for contestant in (alone, beside)),
-            *(spread(figures.ratios(beside.label(metric), alone.label(metric))) for metric in (THROUGHPUT, TOTAL_CPU)),
-        )
-        for name, (alone, beside) in neighbors.PAIRS.items()
-    ]
-
-    yield paragraph(f"""
-        This is the first row of [the main job](#the-main-job), in {MIN_ROUNDS} rounds, with and without {IDLE_TOPICS}
-        further topics in the same processes. Each of those has a handler, and got its only message {QUIET_SECONDS} s
-        before the warm-up. Each ratio is the median of the rounds' own ratios.""")
-    yield table(("Version", "Orders per second alone", "Beside idle topics", "÷ alone", "CPU per order, ÷ alone"), rows)
-
-
 SECTIONS = (
     Section("## Many topics and processes", "system", _system),
     Section("## A fast topic beside slow ones", "fairness", _fairness),
     Section("## Other topics beside a hot key", "hot-key", _hot_key),
-    Section("## An idle service", "idle", _idle),
-    Section("## The main job beside idle topics", "neighbors", _neighbors),
 )

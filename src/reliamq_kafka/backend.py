@@ -26,7 +26,6 @@ from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.identity import read_identity
 from reliamq_kafka.catalog.metadata import MetadataView, open_metadata
 from reliamq_kafka.consuming.assignor import Workload
-from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.queue import open_delay_queue
 from reliamq_kafka.pending import list_pending
 from reliamq_kafka.publisher import open_publisher
@@ -37,6 +36,7 @@ from reliamq_kafka.storage.partitions import add_partitions, count_partitions
 from reliamq_kafka.storage.recovery import run_recovery
 from reliamq_kafka.storage.storage import open_storage
 from reliamq_kafka.wire.client_log import limit_client_log
+lazy from reliamq_kafka.consuming.subscription import open_subscription
 
 __all__ = ["CAPABILITIES", "KafkaBackend"]
 

@@ -19,9 +19,6 @@ from reliamq_rabbitmq.catalog.maintenance import (
     borrow_connections,
 )
 from reliamq_rabbitmq.catalog.metadata import RabbitmqMetadata, open_metadata
-from reliamq_rabbitmq.consuming.subscription import open_subscription
-from reliamq_rabbitmq.consuming.worker import open_worker
-from reliamq_rabbitmq.groups.deletion import delete_group
 from reliamq_rabbitmq.groups.listing import list_groups
 from reliamq_rabbitmq.groups.partitions import add_partitions, count_topic_partitions
 from reliamq_rabbitmq.pending import list_pending
@@ -30,6 +27,9 @@ from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.status import open_status
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.channel import FRAME_MAX, HEADER_OVERHEAD
+lazy from reliamq_rabbitmq.consuming.subscription import open_subscription
+lazy from reliamq_rabbitmq.consuming.worker import open_worker
+lazy from reliamq_rabbitmq.groups.deletion import delete_group
 
 __all__ = ["CAPABILITIES", "RabbitmqBackend"]
 

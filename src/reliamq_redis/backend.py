@@ -25,7 +25,6 @@ from reliamq_redis.catalog.groups import delete_group, list_groups
 from reliamq_redis.catalog.identity import read_identity
 from reliamq_redis.catalog.metadata import open_metadata
 from reliamq_redis.catalog.partitions import add_partitions, count_partitions
-from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.pending import list_pending
 from reliamq_redis.publisher import open_publisher, rejection_of
@@ -33,6 +32,7 @@ from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
 from reliamq_redis.storage.storage import open_storage
 from reliamq_redis.wire.maintenance import borrow_servers
+lazy from reliamq_redis.consuming.external import open_any_subscription
 
 __all__ = ["CAPABILITIES", "RedisBackend"]
 

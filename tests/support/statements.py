@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from sqlalchemy import Engine, event
 
-from reliamq.outbox.autocommit import connection as autocommit
+from reliamq.database.autocommit import connection as autocommit
 
 __all__ = ["observing"]
 

@@ -32,7 +32,6 @@ from reliamq.app.relay import RelayRunner
 from reliamq.app.startup import run_steps
 from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
-from reliamq.consuming import DeadLetterDesk
 from reliamq.deployment.state.checks.retired_groups import check_resume
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
@@ -65,6 +64,7 @@ from reliamq.stores.pauses import Paused, Pauses
 from reliamq.stores.relay_store import WithoutCleaning
 from reliamq.telemetry.health import ComponentHealth, Health
 from reliamq.tenancy import Tenants, check_tenants
+lazy from reliamq.consuming import DeadLetterDesk
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker

@@ -14,9 +14,6 @@ from reliamq.app.features import Features
 from reliamq.app.options import explaining_missing_effects
 from reliamq.app.registry import Registry
 from reliamq.app.router import Router
-from reliamq.consuming import Middleware
-from reliamq.consuming.callbacks import check_redactor
-from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
 from reliamq.handlers.backoff import DEFAULT_RETRY
 from reliamq.handlers.handler import HandlerFactory
@@ -28,6 +25,9 @@ from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEv
 from reliamq.topics.options import ClaimCheckOption, EncryptionOption, SerializerOption
 from reliamq.topics.serializer import Serializer
 from reliamq.topics.typed import Key, TopicOptions
+lazy from reliamq.consuming import Middleware
+lazy from reliamq.consuming.callbacks import check_redactor
+lazy from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 
 __all__ = ["Declarations"]
 

@@ -29,10 +29,10 @@ from reliamq.spi import Backend, Publisher, TopicSpec
 from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.setup import TransactionSetup
 from reliamq.tenancy import Tenants
-from reliamq.tenancy.extension import TenantExtension, TenantNamespaces
 from reliamq.topics import Topic
 from reliamq.topics.namespaces import SINGLE_NAMESPACE, Namespaces
 from reliamq.topics.transforms import CLAIM_CHECK_TYPE
+lazy from reliamq.tenancy.extension import TenantExtension, TenantNamespaces
 
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table

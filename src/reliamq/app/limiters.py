@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from reliamq.app.guards import Guards
-from reliamq.consuming.slots import Slots
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import CALL_GUARD, call_of
 from reliamq.handlers.repeatable import THREADS
 from reliamq.runtime.fair_limiter import FairLimiter
+lazy from reliamq.consuming.slots import Slots
 
 __all__ = ["Limiters"]
 

@@ -9,11 +9,11 @@ from typing import Any
 
 from reliamq.brokers import brokers_of
 from reliamq.brokers.status import open_group_reader
-from reliamq.consuming.replay import describe_missing_handler
 from reliamq.handlers import Handler
 from reliamq.spi import Backend, DeadLetterRecord, GroupSpec, Message, NotPermitted, TopicSpec
 from reliamq.spi.messages import is_structured
 from reliamq.topics import Topic
+lazy from reliamq.consuming.replay import describe_missing_handler
 
 __all__ = ["Recipients"]
 

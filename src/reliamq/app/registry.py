@@ -16,8 +16,6 @@ from typing import Any
 from reliamq.app.deferred_writes import DeferredWrites
 from reliamq.app.provider_lifetimes import check_lifetimes
 from reliamq.app.providers import check_provided
-from reliamq.consuming import Middleware
-from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Handler
 from reliamq.handlers.factories import Factories, Factory, factory_of
 from reliamq.handlers.handler import models_of, session_class_of, with_factories, with_topic
@@ -29,6 +27,8 @@ from reliamq.spi.arguments import need
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
 from reliamq.topics.groups import GroupKey
+lazy from reliamq.consuming import Middleware
+lazy from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 
 __all__ = ["Registry"]
 

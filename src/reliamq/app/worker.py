@@ -18,13 +18,7 @@ from reliamq.app.limiters import Limiters
 from reliamq.app.session_setup import with_contexts
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, Source
-from reliamq.consuming import Consumer, Pipeline
-from reliamq.consuming.crash_isolation import CrashIsolation
-from reliamq.consuming.hung_threads import HungThreads
-from reliamq.consuming.observer import Observer
-from reliamq.consuming.restarts import RestartingConsumers
 from reliamq.durability.recent_losses import RecentLosses
-from reliamq.durability.worker import monitoring_checkpoints
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
@@ -41,6 +35,12 @@ from reliamq.telemetry import otel
 from reliamq.telemetry.health import STALL_TIMEOUT, ComponentHealth
 from reliamq.telemetry.redaction import Redactor
 from reliamq.topics.groups import GroupKey
+lazy from reliamq.consuming import Consumer, Pipeline
+lazy from reliamq.consuming.crash_isolation import CrashIsolation
+lazy from reliamq.consuming.hung_threads import HungThreads
+lazy from reliamq.consuming.observer import Observer
+lazy from reliamq.consuming.restarts import RestartingConsumers
+lazy from reliamq.durability.worker import monitoring_checkpoints
 
 __all__ = ["Worker"]
 

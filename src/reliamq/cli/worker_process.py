@@ -30,6 +30,7 @@ from reliamq.cli.processes.watchdog import ParentWatchdog
 from reliamq.cli.runner import Work, run_async, serve
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.ticks import aligned
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
 from reliamq.telemetry.registry import metrics_registry
 
@@ -154,7 +155,7 @@ async def _wait_until_not_live(app: Reliamq) -> str:
     """Wait until the application is not live although its event loop runs, and return the reasons."""
     while True:
         began = time.monotonic()
-        await anyio.sleep(HEARTBEAT_SECONDS)
+        await anyio.sleep(aligned(HEARTBEAT_SECONDS))
 
         # A blocked event loop is still reported just after it recovers, but that needs no restart
         was_blocked = time.monotonic() - began > LIVENESS_TIMEOUT / 4

@@ -22,8 +22,6 @@ from math import inf
 import anyio
 
 from reliamq.consuming.attempt import AttemptRunner
-from reliamq.consuming.batch_sizing import BatchSizer
-from reliamq.consuming.batching import BatchDispatcher
 from reliamq.consuming.byte_budget import ByteBudget
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook, HookRunner
@@ -39,11 +37,14 @@ from reliamq.runtime.draining import start_draining
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import Account, delivery_account
+from reliamq.runtime.ticks import aligned
 from reliamq.runtime.waits import Effect, Reason
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
 from reliamq.telemetry.errors import is_sensitive
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, ComponentHealth
+lazy from reliamq.consuming.batch_sizing import BatchSizer
+lazy from reliamq.consuming.batching import BatchDispatcher
 
 __all__ = ["Consumer"]
 
@@ -290,7 +291,7 @@ class Receiver:
         self._received_at = -inf
         self._released_at = -inf
         self._small_fetch_at = -inf
-        self._was_empty = False
+        self._was_quiet = False
         self._idle_wait = anyio.CancelScope()
 
     def end_idle_wait(self) -> None:
@@ -343,12 +344,12 @@ class Receiver:
 
     async def _receive(self, wanted: int) -> None:
         # A request that is still sized for a past burst must not wait for the next one
-        is_idle = self._was_empty and not self._in_flight and wanted <= self._limit.capacity
+        is_idle = self._was_quiet and len(self._in_flight) <= 1 and wanted <= self._limit.capacity
         if is_idle and allows_long_waits(self._subscription):
             with anyio.CancelScope() as self._idle_wait:
                 await self._fetch(wanted, IDLE_RECEIVE_WAIT)
         else:
-            await self._fetch(wanted, RECEIVE_WAIT)
+            await self._fetch(wanted, timedelta(seconds=aligned(RECEIVE_WAIT.total_seconds())))
 
     async def _fetch(self, wanted: int, wait: timedelta) -> None:
         room, size = self._in_flight.room
@@ -359,7 +360,7 @@ class Receiver:
             self._outage_log,
         )
 
-        self._was_empty = not deliveries
+        self._was_quiet = len(deliveries) <= 1
         if deliveries:
             self._received_at = time.monotonic()
             self._health.has_work()

@@ -11,6 +11,7 @@ import anyio
 
 from reliamq.consuming.time_limit import TimeLimit
 from reliamq.runtime.read_ahead import Account
+from reliamq.runtime.ticks import aligned
 from reliamq.settings import WorkerSettings
 from reliamq.spi import BrokerUnavailable, Delivery, Settlement, Subscription
 
@@ -101,7 +102,7 @@ class InFlightSet:
         """Renew the leases of all deliveries until cancelled (C7)."""
         while True:
             await self._wait_for_deliveries()
-            await anyio.sleep(self._subscription.lease_seconds / 3)
+            await anyio.sleep(aligned(self._subscription.lease_seconds / 3))
             entries = [entry for entry in self._entries.values() if not entry.lost]
             if not entries:
                 continue
@@ -150,4 +151,4 @@ class InFlightSet:
             await self._wait_for_deliveries()
             now = time.monotonic()
             left = [entry.limit.check(now) for entry in self._entries.values() if entry.limit is not None]
-            await anyio.sleep(max(MIN_CHECK_SECONDS, min([interval, *left])))
+            await anyio.sleep(max(MIN_CHECK_SECONDS, min([aligned(interval), *left])))

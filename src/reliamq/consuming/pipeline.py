@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 from reliamq.consuming.admission import Run, create_admission
-from reliamq.consuming.call_invoker import CallInvoker
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.inputs import Decoded
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
@@ -49,6 +48,7 @@ from reliamq.topics import Plain, Topic, type_name
 from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.transforms import NotDeployed, Wrapper
+lazy from reliamq.consuming.call_invoker import CallInvoker
 
 __all__ = ["Middleware", "Pipeline"]
 

@@ -11,7 +11,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from reliamq.brokers import BrokerConnections, brokers_of
-from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
@@ -25,6 +24,7 @@ from reliamq.settings.durations import as_setting
 from reliamq.spi import ConfigurationError, DeadLetterRecord, Finding, Severity
 from reliamq.stores import Databases
 from reliamq.topics.groups import GroupKey
+lazy from reliamq.consuming.dead_letters import BeforeRemoval
 
 if TYPE_CHECKING:
     from sqlalchemy import Table

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
-from sqlalchemy import Table, and_, func, or_, select
+from sqlalchemy import Executable, Select, Table, bindparam, func, literal_column, select, union_all
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, now_seconds
+from reliamq.database.autocommit import Executor, reader_of
 from reliamq.idempotency.cleaning import GRACE_SECONDS
 from reliamq.idempotency.tables import key_of
 from reliamq.parts.data_loss import DatabaseLoss
@@ -44,11 +47,17 @@ class RecentCommits:
     """
 
     def __init__(self, engine: AsyncEngine, table: Table, *, keep: float) -> None:
-        self.engine = engine
+        self._engine = engine
+        self._open_reader: Callable[[], AbstractAsyncContextManager[Executor]] = self._connect
         self._table = table
         self._keep = keep
         self._commits: deque[_Commit] = deque(maxlen=MAX_COMMITS)
         self._verified_at = -inf
+
+    def verify_through(self, engine: AsyncEngine) -> None:
+        """Use an engine for background work, instead of that of the handlers."""
+        self._engine = engine
+        self._open_reader = reader_of(engine)
 
     def add(self, identity: ProcessedId) -> None:
         """Note that the database has confirmed the commit of a processed id."""
@@ -71,9 +80,10 @@ class RecentCommits:
         if not commits:
             return None
 
-        async with self.engine.execution_options(**{READING: True}).connect() as connection:
-            missing = await self._missing(connection, commits)
-            loss = await self._describe(connection, missing) if missing else None
+        loss = None
+        if missing := await self._missing(commits):
+            async with self._connect() as connection:
+                loss = await self._describe(connection, missing)
 
         # The latest commit stays for as long as its processed id cannot have been cleaned up
         latest = commits[-1]
@@ -86,14 +96,18 @@ class RecentCommits:
         self._verified_at = began
         return loss
 
-    async def _missing(self, connection: AsyncConnection, commits: Sequence[_Commit]) -> list[_Commit]:
-        columns = self._table.c
-        keys = [key_of(commit.identity) for commit in commits]
-        conditions = [and_(*[columns[name] == value for name, value in key.items()]) for key in keys]
+    def _connect(self) -> AsyncConnection:
+        return self._engine.execution_options(**{READING: True}).connect()
 
-        rows = await connection.execute(select(*self._table.primary_key).where(or_(*conditions)))
-        found = [dict(row) for row in rows.mappings()]
-        return [commit for commit, key in zip(commits, keys, strict=True) if key not in found]
+    async def _missing(self, commits: Sequence[_Commit]) -> list[_Commit]:
+        parameters = {
+            f"{name}_{index}": value
+            for index, commit in enumerate(commits)
+            for name, value in key_of(commit.identity).items()
+        }
+        async with self._open_reader() as reader:
+            found = {index for (index,) in await reader.execute(_select_found(self._table, len(commits)), parameters)}
+        return [commit for index, commit in enumerate(commits) if index not in found]
 
     async def _describe(self, connection: AsyncConnection, missing: Sequence[_Commit]) -> DatabaseLoss:
         now = float((await connection.execute(select(now_seconds()))).scalar_one())
@@ -112,3 +126,13 @@ class RecentCommits:
             age_seconds=time.monotonic() - missing[-1].at,
             noticed_at=now,
         )
+
+
+@lru_cache(maxsize=MAX_COMMITS)
+def _select_found(table: Table, count: int) -> Executable:
+    """Return a query for the indexes of those of `count` primary keys that exist."""
+    lookups: list[Select[int]] = []
+    for index in range(count):
+        is_key = [column == bindparam(f"{column.name}_{index}") for column in table.primary_key]
+        lookups.append(select(literal_column(str(index))).where(*is_key))
+    return union_all(*lookups)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from reliamq.consuming.observer import FinishedAttempt
 from reliamq.runtime.draining import start_draining
 from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.spi import (
@@ -28,6 +27,7 @@ from reliamq.spi import (
 )
 from reliamq.telemetry.publishing import SendMetrics
 from reliamq.telemetry.registry import metrics_registry
+lazy from reliamq.consuming.observer import FinishedAttempt
 
 __all__ = [
     "Listener",

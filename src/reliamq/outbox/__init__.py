@@ -12,8 +12,6 @@ from reliamq.outbox.insert import (
     insert as insert,
     insert_async as insert_async,
 )
-from reliamq.outbox.relay import Relay as Relay
-from reliamq.outbox.store import SqlOutboxStore as SqlOutboxStore
 from reliamq.outbox.table import (
     OutboxMessage as OutboxMessage,
     SentMessage as SentMessage,
@@ -27,3 +25,5 @@ from reliamq.outbox.wakeup.trigger import (
     create_notify_trigger_async as create_notify_trigger_async,
     drop_notify_trigger as drop_notify_trigger,
 )
+lazy from reliamq.outbox.relay import Relay as Relay
+lazy from reliamq.outbox.store import SqlOutboxStore as SqlOutboxStore

@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds
 from reliamq.database.access import connect_without_transaction
-from reliamq.outbox.autocommit import reader_of
+from reliamq.database.autocommit import reader_of
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.outbox.table import BUCKETS, OutboxTables
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.runtime.backoff import exponential_delay
 
 __all__ = ["ClockSteps", "retry_seconds"]

@@ -22,13 +22,13 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL, has_table, now_seconds, permanent_errors
 from reliamq.database.access import connect_without_transaction, read_committed
+from reliamq.database.autocommit import reader_of
 from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS, unindexed
-from reliamq.outbox.autocommit import reader_of
+from reliamq.database.transaction_settings import set_local
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.key_locks import lock_free_keys, lock_number
 from reliamq.outbox.positions import Removal, by_position
 from reliamq.outbox.target import target_for
-from reliamq.outbox.transaction_settings import set_local
 from reliamq.outbox.wakeup import wake_relays
 from reliamq.parts.paging import pages_of
 from reliamq.settings import TableSettings

@@ -26,10 +26,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING
 from reliamq.database.access import read_committed
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.positions import CHUNK
 from reliamq.outbox.table import outbox_tables
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.parts.paging import pages_of
 from reliamq.settings import TableSettings
 from reliamq.spi import ParkedRow

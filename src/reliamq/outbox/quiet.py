@@ -1,35 +1,45 @@
-"""A relay that polls less often while its outbox is empty, for as long as every commit is announced.
+"""A relay that claims only when a commit has announced rows, for as long as every commit is announced.
 
-No relay can know that all producers notify it. So it polls at the full rate in any of these cases:
+It polls only as often as for delayed messages, and both tables with one statement. No relay can know that all producers
+notify it, so it polls at the full rate in any of these cases:
 
 - It is not listening.
-- It has recently been woken or has found a row. A notification can precede its commit, or be lost with its process.
+- It has recently been woken and found no row. A notification can precede its commit.
 - The outbox has a row that it cannot claim yet, because of a retry delay or another relay's lease.
-- It has ever found a message that was not announced. That message is the only one that the slow polling delays.
+- Within the last hour, it has found a message that was not announced. Slow polling has delayed only that message.
+
+A notification wakes every relay, but one is enough for a light load. So a relay that loses a row to a younger one
+ignores notifications for a while, or until its polls find a row to send. The youngest relay never does, and in a
+rolling deploy it is the last to stop.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 from typing import Any
 
-import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
+from reliamq.outbox.claimed import ClaimedRows
 from reliamq.outbox.delayed import POLL_SECONDS
-from reliamq.outbox.relay import Relay, sleep_until_set
+from reliamq.outbox.relay import Relay
 from reliamq.outbox.wakeup import Wakeup
 from reliamq.spi import OutboxClaims, OutboxRow, Publisher
 
 __all__ = ["QuietRelay"]
 
-QUIET_AFTER_SECONDS = 5.0
-UNANNOUNCED = "a message of topic '%s' was added without a notification, so the relay keeps polling every %g s"
+EARLY_NOTIFICATION_SECONDS = 5.0
+UNANNOUNCED_SECONDS = 3600.0
+MUTED_SECONDS = 30.0
+MUTED_POLL_SECONDS = 0.25
+"""How often a relay that ignores notifications polls, in case the younger relay has stopped."""
+UNANNOUNCED = "a message of topic '%s' was added without a notification, so the relay polls every %g s for an hour"
 
 
 class QuietRelay(Relay):
-    """Polls a quiet outbox only as often as the table of delayed messages, and both with one statement.
+    """Saves the statements that would find nothing.
 
     Args:
         store: The outbox. Unless it has the `_peek` of a `reliamq.outbox.SqlOutboxStore`, polling never slows down.
@@ -42,44 +52,86 @@ class QuietRelay(Relay):
         self, store: OutboxClaims, publisher: Publisher, may_slow_down: Callable[[], bool], **options: Any
     ) -> None:
         super().__init__(store, publisher, **options)
+        self.name += f"@{time.time_ns() // 1_000_000:x}"
         self._peek: Callable[[float], Awaitable[tuple[bool, float]]] | None = getattr(store, "_peek", None)
         self._may_slow_down = may_slow_down
-        self._busy_at = time.monotonic()
+        self._last_claim: Sequence[OutboxRow] = ()
+        self._peeked_at = -inf
+        self._due_at = inf
+        self._muted_until = -inf
+        self._expects_rows_until = -inf
+        self._unannounced_at = -inf
         self._is_unannounced = False
 
-    async def _wait_for_rows(self, stop: anyio.Event, wakeup: Wakeup) -> None:
-        is_woken = await sleep_until_set(self._poll, stop, wakeup)
-        if not is_woken and time.monotonic() < self._busy_at + QUIET_AFTER_SECONDS:
-            return
+    @property
+    def _relies_on_notifications(self) -> bool:
+        is_announced = time.monotonic() >= self._unannounced_at + UNANNOUNCED_SECONDS
+        return is_announced and self._may_slow_down() and self._health.waits.is_working
 
-        if not is_woken:
-            try:
-                await self._wait_quietly(stop, wakeup)
-            except (SQLAlchemyError, OSError) as error:
-                self._outage_log.warning("the relay waits for the database: %s", error)
-        self._busy_at = time.monotonic()
+    async def _wait_for_rows(self, wakeup: Wakeup) -> None:
+        wakeup.muted_until = self._muted_until if self._relies_on_notifications else -inf
+        try:
+            is_woken = await self._wait_quietly(wakeup)
+        except (SQLAlchemyError, OSError) as error:
+            self._outage_log.warning("the relay waits for the database: %s", error)
+            is_woken = await wakeup.wait(self._poll)
 
-    async def _wait_quietly(self, stop: anyio.Event, wakeup: Wakeup) -> None:
-        while self._peek is not None and self._may_slow_down() and self._health.waits.is_working:
-            has_rows, until_due = await self._with_database_timeout(self._peek(self._lease.total_seconds()))
-            if until_due <= 0:
-                return
-            if has_rows:  # the notification may be on its way, or the relay of the producer's process may send them
-                self._is_unannounced = not await sleep_until_set(self._poll, stop, wakeup)
-                return
+        if is_woken:
+            self._expects_rows_until = time.monotonic() + EARLY_NOTIFICATION_SECONDS
 
-            if await sleep_until_set(min(until_due, POLL_SECONDS), stop, wakeup):
-                return
+    async def _wait_quietly(self, wakeup: Wakeup) -> bool:
+        """Return True when the relay is woken, and False when it must claim for another reason."""
+        while self._peek is not None and self._relies_on_notifications:
+            is_muted = wakeup.is_muted
+            if not is_muted and time.monotonic() < self._expects_rows_until:
+                break
+
+            interval = MUTED_POLL_SECONDS if is_muted else POLL_SECONDS
+            if await wakeup.wait(min(self._peeked_at + interval, self._due_at) - time.monotonic()):
+                return True
+
             await self._clean()
+            has_rows, until_due = await self._with_database_timeout(self._peek(self._lease.total_seconds()))
+            self._peeked_at = time.monotonic()
+            self._due_at = self._peeked_at + max(until_due, self._poll)
+            if until_due <= 0:
+                return False
+            if has_rows:  # the notification may be on its way, or the relay of the producer's process may send them
+                self._expects_rows_until = self._peeked_at + POLL_SECONDS
+                is_woken = await wakeup.wait(self._poll)
+                self._is_unannounced = not is_woken and not is_muted
+                return is_woken
+
+        return await wakeup.wait(self._poll)
 
     async def _claim(self, owner: str) -> Sequence[OutboxRow]:
+        if owner != self.name:  # the task that helps with a backlog
+            return await super()._claim(owner)
+
+        previous = self._last_claim
         is_unannounced = self._is_unannounced
+        self._last_claim = ()
         self._is_unannounced = False
+        if isinstance(previous, ClaimedRows) and previous.is_last:
+            return ()
 
         rows = await super()._claim(owner)
+        self._last_claim = rows
         if rows:
-            self._busy_at = time.monotonic()
+            self._muted_until = -inf
+            self._expects_rows_until = -inf
             if is_unannounced and not rows[0].attempts:
-                self._peek = None
+                self._unannounced_at = time.monotonic()
                 self._log.info(UNANNOUNCED, rows[0].message.topic, self._poll)
+        elif isinstance(rows, ClaimedRows) and any(map(self._is_younger, rows.competitors)):
+            self._muted_until = time.monotonic() + MUTED_SECONDS
+            self._expects_rows_until = -inf
         return rows
+
+    def _is_younger(self, competitor: str) -> bool:
+        return _start_of(competitor) > _start_of(self.name)
+
+
+def _start_of(owner: str) -> str:
+    """Return the start time in the name of a lease's owner, in hexadecimal. It is empty for other kinds of relays."""
+    return owner.partition("@")[2].removesuffix("/2")

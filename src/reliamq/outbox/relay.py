@@ -59,7 +59,7 @@ from reliamq.telemetry import names
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.registry import metrics_registry
 
-__all__ = ["Relay", "sleep_until_set"]
+__all__ = ["Relay"]
 
 logger = logging.getLogger("reliamq.outbox")
 MAX_NAME_LENGTH = 98  # the lease owner column holds 100 characters, and the second task appends "/2"
@@ -165,20 +165,21 @@ class Relay:
                 asyncio.ensure_future(self._run_helper(stop)),
             ]
             try:
-                await self._wait_for_tasks(tasks, stop)
+                await self._wait_for_tasks(tasks, stop, wakeup)
             finally:
                 # The tasks must not outlive the store and the publisher. If this interrupts a batch, some rows stay in
                 # the outbox although their messages were sent. They are sent again after the lease, with the same ids
                 with anyio.CancelScope(shield=True):
                     await end_tasks(tasks)
 
-    async def _wait_for_tasks(self, tasks: Collection[asyncio.Task[None]], stop: anyio.Event) -> None:
+    async def _wait_for_tasks(self, tasks: Collection[asyncio.Task[None]], stop: anyio.Event, wakeup: Wakeup) -> None:
         """Wait for all tasks to end, or raise the first task's error. After `stop` is set, wait at most one lease."""
         stopping = asyncio.ensure_future(stop.wait())
         try:
             await asyncio.wait([*tasks, stopping], return_when=asyncio.FIRST_COMPLETED)
         finally:
             stopping.cancel()
+        wakeup.notify()
 
         timeout = self._lease.total_seconds()  # a frozen database would never respond
         done, pending = await asyncio.wait(tasks, timeout=timeout, return_when=asyncio.FIRST_EXCEPTION)
@@ -193,11 +194,11 @@ class Relay:
             if backoff_seconds := self._backoff.sleep_seconds():
                 await sleep_until_set(backoff_seconds, stop)
             else:
-                await self._wait_for_rows(stop, wakeup)
+                await self._wait_for_rows(wakeup)
 
-    async def _wait_for_rows(self, stop: anyio.Event, wakeup: Wakeup) -> None:
-        """Sleep after an empty claim, until the next claim is due."""
-        await sleep_until_set(self._idle_seconds(), stop, wakeup)
+    async def _wait_for_rows(self, wakeup: Wakeup) -> None:
+        """Sleep after an empty claim, until the next claim is due. A stop also notifies `wakeup`."""
+        await wakeup.wait(self._idle_seconds())
 
     def _open_wakeup(self) -> AbstractContextManager[Wakeup]:
         """Return a context manager for the `Wakeup` that ends the sleep of an idle relay."""
@@ -396,12 +397,11 @@ def _is_caused_by_message(rejection: Rejection) -> bool:
     return rejection.reason.judges_message and not isinstance(rejection.cause, NotPermitted)
 
 
-async def sleep_until_set(seconds: float | None, *events: anyio.Event | asyncio.Event | Wakeup) -> bool:
-    """Sleep until any of the events is set, or for at most `seconds` unless that is None. Return False on timeout."""
+async def sleep_until_set(seconds: float | None, *events: anyio.Event | asyncio.Event) -> None:
+    """Sleep until any of the events is set, or for at most `seconds` unless that is None."""
     waiters = [asyncio.ensure_future(event.wait()) for event in events]
     try:
-        done, _ = await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        return bool(done)
+        await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for waiter in waiters:
             waiter.cancel()

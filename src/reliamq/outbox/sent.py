@@ -22,11 +22,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
 from reliamq.database.access import connect_without_transaction
+from reliamq.database.autocommit import Executor
 from reliamq.database.safeguards.planner import unindexed, use_indexes
-from reliamq.outbox.autocommit import Executor
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.outbox.positions import Removal, by_position, position_filters
 from reliamq.outbox.table import OutboxTables, SentMessage, describe_missing_retention
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from functools import cache
-from typing import Any
+from typing import NamedTuple
 
 from sqlalchemy import (
     ARRAY,
     BigInteger,
     ColumnElement,
+    Executable,
     Integer,
-    Select,
     String,
     Update,
     any_,
@@ -23,13 +23,25 @@ from sqlalchemy import (
 )
 
 from reliamq.database import now_seconds
-from reliamq.outbox.autocommit import AutocommitConnection
+from reliamq.database.autocommit import AutocommitConnection
 from reliamq.outbox.claims.lease_versions import current_address, is_at
 from reliamq.outbox.sent import move_on_postgresql
 from reliamq.outbox.table import OutboxTables
 from reliamq.spi import OutboxRow
 
 __all__ = ["release_leases", "settle_unchanged"]
+
+
+class Settlement(NamedTuple):
+    """The result of `settle_unchanged`.
+
+    Attributes:
+        is_done: False if nothing was done, because a takeover, a failover or a replay requires checking each row.
+        may_have_later_rows: False if the outbox had no row after the confirmed ones.
+    """
+
+    is_done: bool
+    may_have_later_rows: bool = True
 
 
 @cache
@@ -55,7 +67,7 @@ async def settle_unchanged(
     confirmed: Sequence[OutboxRow],
     *,
     keeps: bool,
-) -> bool:
+) -> Settlement:
     """Settle a batch without rejections, unless its rows have changed since the claim.
 
     Args:
@@ -65,20 +77,17 @@ async def settle_unchanged(
         buckets: The buckets that it has leased.
         confirmed: The rows that the broker has confirmed.
         keeps: Whether to move the rows to the table of sent rows, instead of deleting them.
-
-    Returns:
-        False if nothing was done, because a takeover, a failover or a replay requires checking each row.
     """
     leases = {"relay": relay, "buckets": list(buckets)}
     if not confirmed:
         await connection.execute(_release_buckets(tables), leases)
-        return True
+        return Settlement(is_done=True)
 
     in_order = sorted(confirmed, key=lambda row: row.position)
     first = in_order[0]
     last = in_order[-1]
     if any(row.replays != first.replays for row in in_order):
-        return False
+        return Settlement(is_done=False)
 
     parameters = {
         **leases,
@@ -89,11 +98,12 @@ async def settle_unchanged(
         "last_id": last.message.id,
         "replays": first.replays,
     }
-    return bool(await connection.scalar(_settlement(tables, keeps), parameters))
+    is_done, has_later_rows = (await connection.execute(_settlement(tables, keeps), parameters)).one()
+    return Settlement(bool(is_done), has_later_rows)
 
 
 @cache
-def _settlement(tables: OutboxTables, keeps: bool) -> Select[Any]:
+def _settlement(tables: OutboxTables, keeps: bool) -> Executable:
     outbox = tables.message
 
     # `without_reused_positions` explains why the first and the last row are enough
@@ -109,7 +119,14 @@ def _settlement(tables: OutboxTables, keeps: bool) -> Select[Any]:
 
     # PostgreSQL runs CTEs that nothing reads in reverse order. The rows come first, as in a settlement transaction,
     # because the opposite lock order could deadlock with one
-    return select(verdict.c.unchanged).add_cte(release.cte("released"), removal.cte("removed"))
+    result = select(verdict.c.unchanged, _has_later_rows(tables))
+    return result.add_cte(release.cte("released"), removal.cte("removed"))
+
+
+def _has_later_rows(tables: OutboxTables) -> ColumnElement[bool]:
+    position = tables.message.alias("later").c.position
+    later = select(position).where(position > bindparam("last_position", type_=BigInteger))
+    return later.order_by(position).limit(1).scalar_subquery().is_not(None)  # the order selects the primary key
 
 
 def _is_unchanged(tables: OutboxTables, end: str) -> ColumnElement[bool]:

@@ -21,9 +21,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
 from reliamq.database.access import read_committed
+from reliamq.database.autocommit import Executor, reader_of
 from reliamq.database.safeguards.replication import touched
 from reliamq.outbox.admission import may_expire_rows, require_admission
-from reliamq.outbox.autocommit import Executor, reader_of
 from reliamq.outbox.claimed import ClaimedRows
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
@@ -31,7 +31,7 @@ from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
-from reliamq.outbox.delayed import LaterRows
+from reliamq.outbox.delayed import POLL_SECONDS, LaterRows
 from reliamq.outbox.parked import ParkedRows
 from reliamq.outbox.positions import remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
@@ -39,7 +39,7 @@ from reliamq.outbox.sent import ReplayRequest, SentRows
 from reliamq.outbox.sequence import SequenceCheck
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
-from reliamq.outbox.wakeup import is_woken, was_woken
+from reliamq.outbox.wakeup import was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
@@ -91,15 +91,16 @@ class SqlOutboxStore:
         self._keep = keep
         self._adopted_keep = timedelta(0)
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._linger = Linger(engine.dialect.name, tables)
+        self._linger = Linger(engine.dialect.name)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
         self._parked = ParkedRows(engine, tables)
         self._clock_steps = ClockSteps(engine, self._tables)
         self._sequence = SequenceCheck(engine, self._tables)
 
         self._leased: dict[str, set[int]] = {}  # on PostgreSQL, the buckets that each relay has yet to release
+        self._complete_claims: dict[str, ClaimedRows] = {}  # of the relays that have leased all buckets with rows
         self._idle = True
-        self._has_peeked = False
+        self._checked_until = -inf
         self._replays = 0
         self._permissions_checked = False
 
@@ -118,30 +119,27 @@ class SqlOutboxStore:
         if self._sent is not None:
             await self._sent.check()
 
-        # After slow polling these checks are often due, and would delay the first message. The next claim runs them
-        if not (self._has_peeked and is_woken(self._tables.settings)):
+        if time.monotonic() >= self._checked_until:  # otherwise `_peek` runs these checks, where they delay no message
             await self._clock_steps.correct(lease.total_seconds())
             await self._later.move_due()
             await self._claims.prepare(idle=self._idle)
-        self._has_peeked = False
 
         # The batch's deadline starts here, because on a slow database the checks above could use it up
-        claimed_at = time.monotonic()
+        rows = ClaimedRows(claimed_at=time.monotonic())
         await require_admission()  # it may have ended meanwhile
 
-        rows: Sequence[OutboxRow] = []
         seconds = 0.0
         # Right after a commit, checking for rows before claiming would only add latency
         just_committed = was_woken(self._tables.settings) and self._idle and not resting
         if just_committed or not self._expects_few or await self._has_sendable_rows(resting):
             await self._linger.wait_for_rows(lease)
             started = time.monotonic()
-            rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
+            rows += await self._claim(relay, limit, lease, max(1, max_bytes), resting, rows)
             seconds = time.monotonic() - started
 
         self._idle = not rows
         self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes, seconds=seconds)
-        return ClaimedRows(rows, claimed_at)
+        return rows
 
     async def _adopt_retention(self, keep: timedelta) -> None:
         """Keep sent rows for as long as other relays do, even if this store's own `keep` is 0."""
@@ -164,8 +162,9 @@ class SqlOutboxStore:
         await self._clock_steps.correct(lease_seconds)
         await self._claims.prepare(idle=True)
         has_rows, seconds = await self._claims.peek(until_due)
-        self._has_peeked = True
-        return has_rows, inf if seconds is None else seconds
+        seconds = inf if seconds is None else seconds
+        self._checked_until = time.monotonic() + min(seconds, POLL_SECONDS)
+        return has_rows, seconds
 
     @property
     def _expects_few(self) -> bool:
@@ -185,14 +184,14 @@ class SqlOutboxStore:
         self._permissions_checked = True
 
     async def _claim(
-        self, relay: str, limit: int, lease: timedelta, max_bytes: int, excluded: Sequence[str]
+        self, relay: str, limit: int, lease: timedelta, max_bytes: int, excluded: Sequence[str], claim: ClaimedRows
     ) -> Sequence[OutboxRow]:
         """Lease buckets to a relay, and return their first sendable rows, except those of `excluded` topics."""
         claims = self._claims
         seconds = lease.total_seconds()
         for _ in range(2):  # again if the rows were renumbered
             if isinstance(claims, PostgresqlClaims):
-                rows = await self._claim_in_statements(claims, relay, limit, seconds, max_bytes, excluded)
+                rows = await self._claim_in_statements(claims, relay, limit, seconds, max_bytes, excluded, claim)
             else:
                 rows = await self._claim_in_transactions(claims, relay, limit, seconds, max_bytes, excluded)
 
@@ -206,13 +205,23 @@ class SqlOutboxStore:
         return rows or []
 
     async def _claim_in_statements(
-        self, claims: PostgresqlClaims, relay: str, limit: int, seconds: float, max_bytes: int, excluded: Sequence[str]
+        self,
+        claims: PostgresqlClaims,
+        relay: str,
+        limit: int,
+        seconds: float,
+        max_bytes: int,
+        excluded: Sequence[str],
+        claim: ClaimedRows,
     ) -> Sequence[OutboxRow] | None:
         """Claim on PostgreSQL. Return None if no bucket was leased."""
         async with claims.autocommit.connect() as connection:
             lease = await claims.lease(connection, relay, seconds, excluded, take_half=not self._linger.is_active)
             self._sequence.record_server(lease.server_started_at)
+            claim.competitors = lease.competitors
             if lease.buckets:
+                if not lease.has_left_buckets and not excluded:
+                    self._complete_claims[relay] = claim
                 self._leased.setdefault(relay, set()).update(lease.buckets)
                 # A separate statement, whose snapshot lacks the rows that the previous owner of a bucket has settled
                 rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded)
@@ -327,13 +336,17 @@ class SqlOutboxStore:
     async def _settle(
         self, relay: str, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
+        claim = self._complete_claims.pop(relay, None)
         if isinstance(self._claims, PostgresqlClaims) and not rejected:
             buckets = self._leased.get(relay, range(BUCKETS))
             async with self._claims.autocommit.connect() as single:
-                if await settle_unchanged(
-                    single, self._tables, relay, buckets, confirmed, keeps=self._sent is not None
-                ):
-                    return
+                keeps = self._sent is not None
+                settlement = await settle_unchanged(single, self._tables, relay, buckets, confirmed, keeps=keeps)
+            if settlement.is_done:
+                if claim is not None and len(claim) == 1 and not settlement.may_have_later_rows:
+                    claim.is_last = True
+                    self._idle = True
+                return
 
         table = self._tables.message
         parked: list[tuple[OutboxRow, Rejection]] = []

@@ -23,6 +23,7 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.ticks import aligned
 from reliamq.spi.messages import Delivery, Message
 from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
 
@@ -337,7 +338,7 @@ class ShareSubscription[S: Share[Any], Content](ABC):
         now = time.monotonic()
         windows = [window for partition in self._shares.values() if (window := partition.window) is not None]
         left = [entry.until - now for window in windows for entry in window._handed.values()]
-        return max(LEASE_CHECK_SECONDS, min(self._lease, DELAYED_CHECK_SECONDS, *left))
+        return max(LEASE_CHECK_SECONDS, min(self._lease, aligned(DELAYED_CHECK_SECONDS), *left))
 
     def _report_delayed(self, now: float) -> None:
         """Warn of head-of-line blocking if delayed messages take much of the read-ahead buffer of a partition."""

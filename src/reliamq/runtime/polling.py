@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import anyio
 
+from reliamq.runtime.ticks import aligned
+
 __all__ = ["poll"]
 
 
@@ -19,7 +21,8 @@ async def poll(
 ) -> None:
     """Call `step` repeatedly, until the task is cancelled or `stop` is set.
 
-    Calls never overlap: each delay starts when the previous call ends. A negative delay counts as zero.
+    Calls never overlap: each delay starts when the previous call ends. A negative delay counts as zero. `every`
+    is shortened by up to half a second, so that the loops of a process wake together.
 
     Args:
         step: The periodic work. It may return a delay in seconds that replaces `every` once.
@@ -40,7 +43,7 @@ async def poll(
                 raise
             delay = on_error(error)
 
-        await _wait(every if delay is None else delay, stop)
+        await _wait(aligned(every) if delay is None else delay, stop)
 
 
 async def _wait(seconds: float, stop: anyio.Event | None) -> None:

@@ -100,7 +100,7 @@ async def run_concurrently[T](work: Iterable[Awaitable[T]]) -> list[T]:
         raise
 
 
-async def run_until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:
+async def run_until(stop: anyio.Event, work: Coroutine[Any, Any, object]) -> None:
     """Run `work`, and cancel it when `stop` is set."""
     working = asyncio.create_task(work)
     stopping = asyncio.create_task(stop.wait())

@@ -18,10 +18,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from reliamq.database import READING, now_seconds, permanent_errors
 from reliamq.database.access import read_committed
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.outbox import add
 from reliamq.outbox.due import explain_missing_table
 from reliamq.outbox.table import outbox_tables
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.runtime.clock import Clock
 from reliamq.schedules.backlog import Observation
 from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduleCursor, ScheduledRun

@@ -13,8 +13,8 @@ from reliamq.database import lacks_table, permanent_errors
 from reliamq.database.access import connect_for_reading, read_committed
 from reliamq.database.conflicts import is_conflict
 from reliamq.database.schema.restores import require_restored
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.idempotency.versions import retry_if
-from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.stores.history_tables import history_tables, is_unusable
 

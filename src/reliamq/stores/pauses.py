@@ -107,7 +107,7 @@ async def polling_pauses(
     # Not the handlers' engine, because their transactions may hold every connection of it
     store = SqlPauses(await databases.loop_engine("pausing a group"), databases.settings.tables)
     poller = _PausePoller(store, waits, on_success)
-    delay = await poller.refresh()
+    delay = await poller.refresh() or POLL_SECONDS
 
     async with background_tasks(poll(poller.refresh, POLL_SECONDS, initial_delay=delay)):
         yield
@@ -120,8 +120,8 @@ class _PausePoller:
         self._on_success = on_success
         self._is_failing = False
 
-    async def refresh(self) -> float:
-        """Update the waits, and return the seconds until the next poll."""
+    async def refresh(self) -> float | None:
+        """Update the waits. After an error, return the seconds until the next poll."""
         try:
             with low_priority():
                 paused = await self._store.read(self._waits)
@@ -137,7 +137,7 @@ class _PausePoller:
 
         self._on_success()
         self._apply(paused)
-        return POLL_SECONDS
+        return None
 
     def _apply(self, paused: Mapping[str, Paused]) -> None:
         for group, consumers in self._waits.items():

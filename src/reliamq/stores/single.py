@@ -122,7 +122,7 @@ class SingleDatabase(Databases):
             guard = create_guard(engine, sync_engine)
             # So that the verification takes no connection from handlers. A hook may change which table they write to
             if guard.commits is not None and self._shared is not None and not self.setup.hooks:
-                guard.commits.engine = self._shared
+                guard.commits.verify_through(self._shared)
 
             inbox = add_native_drivers(guard, sources)
             yield {"transaction": inbox, **{name: NativeGuard(inbox, name) for name in sources}}

@@ -94,6 +94,8 @@ class CheckpointView(LogView):
 class KafkaCheckpoints:
     """Reads and writes checkpoints. It connects at the first call, and again after an error."""
 
+    _are_lost_together = True  # they share one partition
+
     def __init__(self, settings: KafkaSettings, view: CheckpointView) -> None:
         self._settings = settings
         self._lock = asyncio.Lock()

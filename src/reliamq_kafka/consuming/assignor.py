@@ -22,6 +22,7 @@ from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, Cons
 from reliamq.parts.rendezvous import choose_workers
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.cooperation import Claim, Terms, holders_of, respect_claims
+from reliamq_kafka.consuming.heartbeats import HeartbeatTurns
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id
 
@@ -113,6 +114,7 @@ class Workload:
         self._declarations = declarations
         self._id = uuid.uuid4().hex
         self._subscriptions: list[tuple[str, str]] = []
+        self.heartbeats = HeartbeatTurns(settings, lambda: self.size)
 
     @property
     def name(self) -> bytes:

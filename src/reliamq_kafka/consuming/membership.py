@@ -35,13 +35,14 @@ from reliamq.parts.presence import HANDOVER_SECONDS, IDLE_SECONDS, Presence
 from reliamq.parts.window import Entry
 from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import run_shielded
+from reliamq.runtime.ticks import aligned
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_kafka.catalog.deletions import read_deletions
 from reliamq_kafka.catalog.groups import DeletedGroup
 from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
 from reliamq_kafka.consuming.cooperation import Claim
-from reliamq_kafka.consuming.heartbeats import HeartbeatPacer
+from reliamq_kafka.consuming.heartbeats import HeartbeatPacer, HeartbeatTurns
 from reliamq_kafka.consuming.listener import Listener
 from reliamq_kafka.consuming.quiet import QuietFetches
 from reliamq_kafka.consuming.read_ahead import ReadAhead
@@ -122,6 +123,7 @@ class Membership(Presence):
         self._topic = topic
         self._name = group
         self._workload = workload
+        self._turns = HeartbeatTurns(settings, lambda: 1) if workload is None else workload.heartbeats
         self.windows: dict[int, PartitionWindow] = {}
         self._detector = TruncationDetector(admin, topic)
         self._starts = StartFinder(admin, settings, topic, self._group, self._detector)
@@ -188,7 +190,8 @@ class Membership(Presence):
             self.commits.attach(consumer)
             self.joined = True
             consumer.screen = self._detector.screen
-            observe_heartbeats(consumer, HeartbeatPacer(self._settings, self._record_heartbeat).after_heartbeat)
+            pacer = HeartbeatPacer(self._settings, self._turns, self._record_heartbeat)
+            observe_heartbeats(consumer, pacer.after_heartbeat)
             fetch_after_polls(consumer)
             await self._fetch_until_idle(consumer, self.read_ahead)
         finally:
@@ -242,7 +245,7 @@ class Membership(Presence):
                 read_ahead.update(is_starved=False)
             elif wait == WAIT_SECONDS and is_steady and self._busy and not self._is_draining:
                 # The worker has a request open, so the consumer cannot become idle sooner, except through `abandon`.
-                await wait_for_event(self._should_poll, IDLE_SECONDS)
+                await wait_for_event(self._should_poll, aligned(IDLE_SECONDS))
             else:
                 await wait_for_event(self._should_poll, min(wait, POLL_SECONDS))
 
@@ -380,6 +383,7 @@ class Membership(Presence):
 
     async def release_drained(self, listener: Listener) -> None:
         """Prepare a cooperative rebalance: commit and drop the revoked partitions, unless a handler still runs (C3)."""
+        self._turns.alert()
         deadline = time.monotonic() + LONG_JOB_SECONDS
         while time.monotonic() < deadline and any(map(_is_about_to_drain, self.windows.values())):
             self.settled.clear()
@@ -418,6 +422,7 @@ class Membership(Presence):
 
     async def release_all(self, listener: Listener) -> None:
         """Prepare an eager rebalance: wait for running handlers, with a timeout, and commit (C3)."""
+        self._turns.alert()
         self._interrupt(listener)
         await self._wait_for_handlers()
         if not listener.has_left:
@@ -463,6 +468,7 @@ class Membership(Presence):
     def on_assigned(self, listener: Listener, assigned: set[int]) -> None:
         """Record the new assignment."""
         self.assignments += 1
+        self._turns.alert()
         if listener.terms is None or (self.windows and not listener.is_continuous):
             listener.member_id = None
             self.rebalancing = True

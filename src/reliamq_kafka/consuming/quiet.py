@@ -1,13 +1,15 @@
 """Moves a consumer's fetches to the shared fetch of its process while they return nothing.
 
 aiokafka sees one long fetch, which ends with the first records. The consumer's own fetch and the shared one overlap, so
-a broker always has a request to answer, and `TruncationDetector` can treat both as one uninterrupted series.
+a broker always has a request to answer, and `TruncationDetector` can treat both as one uninterrupted series. After a
+few records, the shared fetch goes on from the next offsets, so the consumer sends no fetch of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from aiokafka import TopicPartition
@@ -38,6 +40,7 @@ class QuietFetches:
         self._client = client_of(consumer)
         self._quiet_since: dict[int, float] = {}  # by broker
         self._watches: dict[int, Watch] = {}
+        self._successors: dict[int, tuple[Watch, Any]] = {}  # each with an empty response
         self._client.cluster.add_listener(self._check_leaders)
 
     def interrupt(self) -> None:
@@ -50,23 +53,42 @@ class QuietFetches:
         now = time.monotonic()
         quiet_since = self._quiet_since.pop(broker, now)
         offsets = {(topic, number): offset for topic, parts in request.topics for number, offset, _ in parts}
+        successor, empty = self._successors.pop(broker, (None, None))
 
         # aiokafka sends a broker one fetch at a time, so a partition that is left out would have to wait too.
-        if not may_wait or now - quiet_since < QUIET_SECONDS or offsets.keys() != self._led_by(broker):
-            response = await self._consumer.send_fetch(broker, request)
+        is_quiet = may_wait and now - quiet_since >= QUIET_SECONDS and offsets.keys() == self._led_by(broker)
+        watching: AbstractContextManager[Watch | None]
+        if successor is not None and is_quiet and successor.offsets == offsets and successor.replies != {}:
+            watching = self._admin.shared_fetch(broker).resuming(successor)
         else:
-            with self._admin.shared_fetch(broker).watching(offsets) as watch:
-                self._watches[broker] = watch
-                try:
-                    response = await self._consumer.send_fetch(broker, request)
-                    if watch.is_active and _is_quiet(response, len(offsets)):
-                        await self._wait(broker, watch, response)
-                finally:
-                    del self._watches[broker]
+            if successor is not None:
+                successor.end({})
+            empty = None
+            watching = self._admin.shared_fetch(broker).watching(offsets) if is_quiet else nullcontext()
 
-        if _is_quiet(response, len(offsets)):
+        with watching as watch:
+            if watch is None:
+                response = await self._consumer.send_fetch(broker, request)
+            else:
+                response = await self._fetch_with(watch, broker, request, empty)
+
+        if broker in self._successors or _is_quiet(response, len(offsets)):
             self._quiet_since[broker] = quiet_since
         return response
+
+    async def _fetch_with(self, watch: Watch, broker: int, request: FetchRequest, empty: Any) -> Any:
+        """Return the next response with news. `empty` replaces the consumer's own fetch if the watch is a successor."""
+        self._watches[broker] = watch
+        try:
+            response = empty or await self._consumer.send_fetch(broker, request)
+            if watch.is_active and _is_quiet(response, len(watch.offsets)):
+                empty = FetchResponse_v11(topics=[(topic, list(parts)) for topic, parts in response.topics])
+                await self._wait(broker, watch, response)
+                if watch.successor is not None:
+                    self._successors[broker] = watch.successor, empty
+            return response
+        finally:
+            del self._watches[broker]
 
     async def _wait(self, broker: int, watch: Watch, response: Any) -> None:
         """Wait for records or an error, and put them into the consumer's own last response, which is empty."""

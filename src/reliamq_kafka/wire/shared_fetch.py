@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from aiokafka.client import AIOKafkaClient
@@ -21,6 +22,7 @@ from aiokafka.protocol.api import Request
 from aiokafka.protocol.fetch import FetchRequest_v11
 
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
+from reliamq_kafka.wire.anchors import last_anchor
 from reliamq_kafka.wire.inspection import NO_REPLICA
 from reliamq_kafka.wire.private.client import connections_of
 
@@ -35,6 +37,8 @@ WAIT_SECONDS = 0.5
 MAX_RESPONSE_SECONDS = 6.0
 """A slower response is an interruption: a broker that is silent for 9 s may lose and regain its partitions."""
 MAX_BYTES = 1024 * 1024
+FEW_BYTES = 16 * 1024
+RESUME_SECONDS = 1.0
 CONNECTION_GROUP = -1
 READ_COMMITTED = 1
 UNKNOWN = -1
@@ -54,6 +58,8 @@ class Watch:
         replies: Set when the watch ends: the parts of a response that have records or an error, by partition.
         has_failed: Whether it has ended because the shared fetch failed.
         changed: Set when the watch ends or has a gap.
+        successor: Set when it ends with a few records: a watch from the offsets after them, which is already active.
+        expires_at: When a successor ends unless its consumer has resumed it, on the monotonic clock.
     """
 
     offsets: Offsets
@@ -63,6 +69,8 @@ class Watch:
     replies: Mapping[int, Any] | None = None
     has_failed: bool = False
     changed: asyncio.Event = field(default_factory=asyncio.Event)
+    successor: Watch | None = None
+    expires_at: float = inf
 
     def end(self, replies: Mapping[int, Any]) -> None:
         self.replies = replies
@@ -85,12 +93,7 @@ class SharedFetch:
     def watching(self, offsets: Offsets) -> Iterator[Watch]:
         """Add partitions from the next request on. The caller must fetch them itself until the watch is active."""
         watch = Watch(offsets, time.monotonic())
-
-        # A request has one offset for each partition, but two groups may be at different offsets for a moment.
-        if all(
-            other.offsets.get(part, offset) == offset for other in self._watches for part, offset in offsets.items()
-        ):
-            self._watches.add(watch)
+        self._add(watch)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="Kafka shared fetch")
             keep_until_it_ends(self._task)
@@ -99,6 +102,24 @@ class SharedFetch:
             yield watch
         finally:
             self._watches.discard(watch)
+
+    @contextmanager
+    def resuming(self, successor: Watch) -> Iterator[Watch]:
+        """Keep a successor from expiring during the block."""
+        successor.expires_at = inf
+        try:
+            yield successor
+        finally:
+            self._watches.discard(successor)
+
+    def _add(self, watch: Watch) -> bool:
+        # A request has one offset for each partition, but two groups may be at different offsets for a moment.
+        for other in self._watches:
+            if other.replies is None and any(other.offsets.get(part, at) != at for part, at in watch.offsets.items()):
+                return False
+
+        self._watches.add(watch)
+        return True
 
     async def aclose(self) -> None:
         if self._task is not None:
@@ -136,12 +157,26 @@ class SharedFetch:
         news = {(topic, part[0]): part for topic, parts in response.topics for part in parts if part[1] or part[-1]}
         now = time.monotonic()
         for watch in watches:
+            if watch.replies is not None:  # its consumer has ended it meanwhile
+                continue
             if now - watch.responded_at > MAX_RESPONSE_SECONDS:
                 watch.has_gap = True
                 watch.changed.set()
             watch.responded_at = now
             if news and (parts := news.keys() & watch.offsets.keys()):
                 watch.end({number: news[topic, number] for topic, number in parts})
+            elif now > watch.expires_at:
+                watch.end({})
+
+        for watch in watches:
+            if (
+                watch.replies
+                and watch.expires_at == inf
+                and (successor := _successor_of(watch))
+                and self._add(successor)
+            ):
+                watch.successor = successor
+        self._watches = {watch for watch in self._watches if watch.replies is None}
 
     async def _send(self, offsets: Offsets, seconds: float) -> Any:
         epoch = self._epoch
@@ -159,6 +194,19 @@ class SharedFetch:
         if self._session != NO_SESSION:
             self._epoch = epoch % MAX_EPOCH + 1
         return response
+
+
+def _successor_of(watch: Watch) -> Watch | None:
+    """Return a watch from the offsets after the replies, unless they have an error or suggest a backlog."""
+    offsets = dict(watch.offsets)
+    for topic, number in watch.offsets:
+        if reply := (watch.replies or {}).get(number):
+            anchor = last_anchor(reply[-1] or b"")
+            if reply[1] or anchor is None or len(reply[-1]) > FEW_BYTES:
+                return None
+            offsets[topic, number] = anchor.offset + 1
+
+    return Watch(offsets, watch.responded_at, is_active=True, expires_at=watch.responded_at + RESUME_SECONDS)
 
 
 class _SessionFetch(Request[FetchRequest_v11]):  # type: ignore[misc]  # the client has no types

@@ -38,6 +38,8 @@ class RabbitmqCheckpoints:
     Both methods raise BrokerUnavailable, or NotPermitted if the user lacks a permission.
     """
 
+    _are_lost_together = True  # their queues are separate from the messages', so none says more about its own group
+
     def __init__(self, settings: RabbitmqSettings, pool: ChannelPool) -> None:
         self._settings = settings
         self._pool = pool

@@ -17,7 +17,7 @@ from reliamq.spi import BrokerUnavailable, Durability
 from reliamq_redis.catalog.names import PartitionKeys, external_config_name
 from reliamq_redis.catalog.topics import TopicConfig, read_config
 from reliamq_redis.scripts import script
-from reliamq_redis.settings import RedisSettings
+from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.pool import WritePool, open_lazy_pool
@@ -38,6 +38,7 @@ class RedisCheckpoints:
         self._settings = settings
         self._pool = pool
         self._external_topics = external_topics
+        self._are_lost_together = settings.deployment is not Deployment.CLUSTER
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
         """Return the checkpoint of each (topic, group), or 0 if it has none."""

@@ -23,6 +23,7 @@ from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.presence import HANDOVER_SECONDS
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.ticks import EARLY_SECONDS, TICK_SECONDS, seconds_until_turn
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.groups import is_deleted
 from reliamq_redis.catalog.names import PartitionKeys, TopicKeys
@@ -38,7 +39,6 @@ from reliamq_redis.consuming.assignment import assigned_partitions
 from reliamq_redis.consuming.lease import PartitionLease, PartitionLost
 from reliamq_redis.consuming.partition import REQUEST_FAILED, PartitionState, StreamPartition
 from reliamq_redis.consuming.resources import ConsumerClient, SharedResources
-from reliamq_redis.consuming.ticks import EARLY_SECONDS, TICK_SECONDS, seconds_until_turn
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.retention import Trimmer

@@ -23,9 +23,9 @@ from reliamq.parts.shares import foreign_message
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import keep_until_it_ends
+from reliamq.runtime.ticks import seconds_until_turn
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW_ENTRIES, Fetched, PartitionLease, PartitionLost
-from reliamq_redis.consuming.ticks import seconds_until_turn
 from reliamq_redis.consuming.watcher import StreamWatcher, Wakeup
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings

@@ -20,6 +20,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Ack, Durability, GroupSpec, Retry, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.wire.private.consumer import Consumer
+from reliamq_kafka.wire.shared_fetch import SharedFetch
 from tests.backends.kafka.conftest import message
 from tests.backends.kafka.test_membership import LEASE, publish, receive
 from tests.support.broker_app import Order
@@ -146,19 +147,26 @@ def disconnected(monkeypatch):
     return consumers
 
 
-async def test_quiet_subscriptions_share_a_fetch_that_delivers_their_next_message(backend, disconnected, monkeypatch):
+async def test_quiet_subscriptions_share_a_fetch_that_delivers_their_messages(backend, disconnected, monkeypatch):
     specs = await declare(backend, 2, groups=("g", "h"))
 
     async def never_respond(*_):
         await asyncio.Event().wait()
 
+    resumed = []
+    resuming = SharedFetch.resuming
+    monkeypatch.setattr(SharedFetch, "resuming", lambda fetch, watch: resumed.append(watch) or resuming(fetch, watch))
+
     async with consuming(backend, specs) as handled:
         await eventually(lambda: len(disconnected) == 4)
         monkeypatch.setattr(Consumer, "send_fetch", never_respond)
+        monkeypatch.setattr("reliamq_kafka.wire.shared_fetch.RESUME_SECONDS", 3600)
 
-        for spec in specs:
-            await publish(backend.settings, spec.name, 1)
-        await eventually(lambda: len(handled) == 4)
+        for expected in (4, 8, 12):
+            for spec in specs:
+                await publish(backend.settings, spec.name, 1)
+            await eventually(lambda expected=expected: len(handled) == expected)
+            await eventually(lambda: len(resumed) >= len(handled))
 
 
 @pytest.mark.full

@@ -93,10 +93,22 @@ def test_a_worker_without_a_database_loads_no_sqlalchemy_and_no_client_of_anothe
     assert not loaded & (CLIENTS | TOOLS | {"sqlalchemy", "reliamq_kafka", "reliamq_rabbitmq", "reliamq_redis"})
 
 
+def test_a_producer_imports_neither_the_consumer_nor_the_relay(tmp_path: Path) -> None:
+    (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///shop.db"')
+    program = re.sub(r"(?m)^.*(start_soon|app\.status|app\.history|audit_all|reliamq\.cli).*\n", "", SERVICE)
+
+    loaded = python(tmp_path, "-c", program).split()
+
+    assert "reliamq.outbox.add" in loaded
+    assert not {"reliamq.consuming.consumer", "reliamq.consuming.pipeline", "reliamq.outbox.relay"} & set(loaded)
+
+
 def test_an_application_imports_no_module_of_the_features_that_it_lacks(tmp_path: Path) -> None:
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///shop.db"')
 
     loaded = python(tmp_path, "-c", SERVICE).split()
 
     assert "reliamq.outbox.relay" in loaded
-    assert [name for name in loaded if re.match(r"reliamq\b.*(saga|claim_check|encryption|serializers)", name)] == []
+    assert [
+        name for name in loaded if re.match(r"reliamq\b.*(saga|claim_check|encryption|serializers|batching)", name)
+    ] == []

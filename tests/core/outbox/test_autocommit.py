@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import outbox
 from reliamq.database import open_engine
+from reliamq.database.autocommit import Autocommit
+from reliamq.database.autocommit.settings import LOCAL_SETTINGS, SESSION_SETTINGS
 from reliamq.outbox import SqlOutboxStore
-from reliamq.outbox.autocommit import Autocommit
-from reliamq.outbox.autocommit.settings import LOCAL_SETTINGS, SESSION_SETTINGS
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from tests.support.outbox import Recorder, add, drain
 from tests.support.servers.pgbouncer import run_pgbouncer

@@ -76,17 +76,3 @@ async def test_a_relay_sends_although_its_deadline_is_shorter_than_the_linger_ti
 
     async with running(Relay(store, recorder, deadline=timedelta(milliseconds=50)).run):
         await eventually(is_sent)
-
-
-@pytest.mark.parametrize("database", ["psycopg"], indirect=True)
-async def test_a_commit_ends_the_pause_for_the_handlers_of_a_single_message(
-    engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("reliamq.outbox.claims.linger.HANDLER_SECONDS", 3600)
-    recorder = Recorder()
-    await add(engine, ("anna", 1))
-
-    async with running(Relay(store, recorder).run):
-        await eventually(lambda: recorder.numbers("anna") == [1])
-        await add(engine, ("anna", 2))
-        await eventually(lambda: recorder.numbers("anna") == [1, 2])

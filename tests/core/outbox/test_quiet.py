@@ -9,6 +9,9 @@ import pytest
 from sqlalchemy import Engine
 
 from reliamq import outbox
+from reliamq.outbox import SqlOutboxStore
+from reliamq.outbox.wakeup.local import are_muted
+from reliamq.settings import DEFAULT_TABLES
 from tests.core.outbox.test_notifications import LISTENERS, Shop
 from tests.support.outbox import Order, orders
 from tests.support.statements import observing
@@ -16,16 +19,19 @@ from tests.support.tenants import sql
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
+CLAIM_STATEMENTS = {"WITH wanted": "lease", "SELECT anon_1.position": "read", "WITH verdict": "settle"}
 
 
 class Polls(list):
-    """The kind of each poll of the outbox."""
+    """The kind of each poll and claim of the outbox."""
 
     def record(self, statement, _parameters):
         if statement.startswith("SELECT EXISTS") and "reliamq_outbox_later" in statement:
             self.append("slow")
         elif statement.startswith("SELECT first.position"):
             self.append("fast")
+        elif kind := next((kind for start, kind in CLAIM_STATEMENTS.items() if statement.startswith(start)), None):
+            self.append(kind)
 
     async def wait_until_slow(self):
         self.clear()
@@ -39,7 +45,7 @@ class Polls(list):
 @pytest.fixture(autouse=True)
 def quiet_soon(monkeypatch, caplog):
     caplog.set_level(logging.INFO, "reliamq.outbox")
-    monkeypatch.setattr("reliamq.outbox.quiet.QUIET_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.outbox.quiet.EARLY_NOTIFICATION_SECONDS", 0.1)
     monkeypatch.setattr("reliamq.outbox.quiet.POLL_SECONDS", 0.1)
 
 
@@ -73,16 +79,72 @@ async def test_polling_is_slow_until_a_message_comes_without_a_notification(post
 
 @pytest.mark.full
 async def test_a_commit_and_a_due_time_end_the_slow_sleep(postgresql_url, monkeypatch):
-    monkeypatch.setattr("reliamq.outbox.quiet.POLL_SECONDS", 3600)
     shop = Shop(postgresql_url)
     async with observed(shop) as polls:
-        await eventually(lambda: polls[-1:] == ["slow"])
-        commit_silently(postgresql_url, delay=timedelta(seconds=1))
+        commit_silently(postgresql_url, delay=timedelta(seconds=2))
+        await polls.wait_until_slow()
+        monkeypatch.setattr("reliamq.outbox.quiet.POLL_SECONDS", 3600)
         await shop.commit()
         await eventually(lambda: len(shop.handled) == 2)
 
+
+async def test_an_announced_message_takes_three_statements(postgresql_url):
+    shop = Shop(postgresql_url)
+    async with observed(shop) as polls:
+        await shop.commit()
+        await eventually(lambda: shop.handled)
+        await polls.wait_until_slow()
+
         polls.clear()
-        await eventually(lambda: "slow" in polls)
+        await shop.commit()
+        await eventually(lambda: "settle" in polls and polls[-1] == "slow")
+        assert [kind for kind in polls if kind != "slow"] == ["lease", "read", "settle"]
+
+
+async def test_a_row_that_is_committed_during_a_send_is_claimed_without_a_poll(postgresql_url, monkeypatch):
+    """Its commit may have woken only the relay of another process, which finds the bucket leased."""
+    settle = SqlOutboxStore.settle
+
+    async def commit_and_settle(*arguments, **options):
+        monkeypatch.setattr(SqlOutboxStore, "settle", settle)
+        commit_silently(postgresql_url)
+        await settle(*arguments, **options)
+
+    shop = Shop(postgresql_url)
+    async with observed(shop) as polls:
+        await polls.wait_until_slow()
+        monkeypatch.setattr("reliamq.outbox.quiet.POLL_SECONDS", 3600)
+        monkeypatch.setattr(SqlOutboxStore, "settle", commit_and_settle)
+        await shop.commit()
+        await eventually(lambda: len(shop.handled) == 2)
+
+
+async def test_a_commit_is_awaited_after_a_notification_that_precedes_it(postgresql_url, monkeypatch):
+    monkeypatch.setattr("reliamq.outbox.quiet.EARLY_NOTIFICATION_SECONDS", 3600)
+    shop = Shop(postgresql_url)
+    async with observed(shop) as polls:
+        await shop.commit()
+        await polls.wait_until_slow()
+
+        await sql(postgresql_url, "NOTIFY reliamq_outbox")
+        await polls.assert_fast()
+        commit_silently(postgresql_url)
+        await polls.wait_until_slow()
+        assert len(shop.handled) == 2
+
+
+@pytest.mark.parametrize(("owner", "is_muted"), [("younger@fffffffffff", True), ("older@0", False), ("of-0.4", False)])
+async def test_a_relay_leaves_notifications_to_a_younger_one_until_it_finds_a_row(postgresql_url, owner, is_muted):
+    shop = Shop(postgresql_url)
+    async with observed(shop) as polls:
+        await polls.wait_until_slow()
+        polls.clear()
+        commit_silently(postgresql_url, f"UPDATE reliamq_outbox_lease SET owner = '{owner}', until = 1e10")
+        await eventually(lambda: polls.count("lease") >= 3)
+        assert are_muted(DEFAULT_TABLES) == is_muted
+
+        await sql(postgresql_url, "UPDATE reliamq_outbox_lease SET owner = NULL, until = 0")
+        await eventually(lambda: shop.handled and not are_muted(DEFAULT_TABLES))
 
 
 @pytest.mark.full

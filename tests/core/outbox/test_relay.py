@@ -17,10 +17,10 @@ from reliamq import ConfigurationError
 from reliamq.backends import open_backend
 from reliamq.database import now_seconds, open_engine
 from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS
+from reliamq.database.transaction_settings import set_local
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease, columns_of
 from reliamq.outbox.topic_backoff import TopicBackoff
-from reliamq.outbox.transaction_settings import set_local
 from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (

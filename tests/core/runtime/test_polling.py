@@ -34,7 +34,8 @@ async def test_step_and_error_handler_can_override_the_next_delay(monkeypatch: p
     with pytest.raises(ValueError, match="fatal"):
         await poll(step, 10, on_error, initial_delay=1)
 
-    assert delays == [1, 10, 0, 3, 10, 60]
+    aligned = pytest.approx(9.75, abs=0.25)
+    assert delays == [1, aligned, 0, 3, aligned, 60]
 
 
 async def test_an_error_ends_the_loop_without_an_error_handler() -> None:

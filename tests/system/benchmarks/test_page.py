@@ -28,9 +28,10 @@ from benchmarks.job.contestants import (
 )
 from benchmarks.job.workload import LATENCIES, REPEATED_TURNS, THROUGHPUT
 from benchmarks.measuring import Reading
+from benchmarks.ordinary import measurements as ordinary
 from benchmarks.parts import PARTS
 from benchmarks.results import NotPublishable, Result, Results, Run
-from benchmarks.scale import idle, system
+from benchmarks.scale import system
 
 from tests import ROOT
 
@@ -133,7 +134,7 @@ def test_one_broker_can_be_repeated(tmp_path: Path) -> None:
     ("group", "name", "start", "end"),
     [
         ("comparison", "README.md", readme.START, readme.END),
-        ("comparison", COMPARISON.page, "## Measurements", "## Task queues"),
+        ("comparison", COMPARISON.page, "## Measurements", "## An ordinary day"),
         ("job", page.MAIN_JOB.page, "## The main job", "## The production profile"),
     ],
 )
@@ -149,10 +150,11 @@ def test_a_part_changes_only_its_own_text(tmp_path: Path, group: str, name: str,
     assert updated.partition(end)[2] == original.partition(end)[2]
 
 
-def test_an_idle_service_is_compared_with_the_last_release(tmp_path: Path) -> None:
-    store(tmp_path, "idle-kafka", Figures({f"{idle.CPU}: reliamq": [3], f"{idle.CPU}: last release": [20]}))
+def test_the_ordinary_day_divides_our_cpu_time_by_that_of_each_library(tmp_path: Path) -> None:
+    cpu = {f"{ordinary.PYTHON_CPU}: reliamq": [3, 12], f"{ordinary.PYTHON_CPU}: FastStream": [2, 8]}
+    store(tmp_path, "ordinary-kafka", Figures(cpu))
 
-    assert cells_after(publish(tmp_path, "idle"), "Kafka", "reliamq")[:2] == ["3.00", "0.15"]
+    assert cells_after(publish(tmp_path, "ordinary"), "Kafka", "FastStream")[:2] == ["4.00", "1.50"]
 
 
 def test_a_deploy_is_compared_with_the_last_release(tmp_path: Path) -> None:

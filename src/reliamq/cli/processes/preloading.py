@@ -13,13 +13,15 @@ from reliamq.spi import ConfigurationError
 
 __all__ = ["preload_libraries"]
 
-DATABASE_MODULES = ("reliamq.outbox", "reliamq.idempotency", "reliamq.stores.database")
+WORKER_MODULES = ("reliamq.cli.worker_process", "reliamq.consuming.restarts", "reliamq.durability.worker")
+DATABASE_MODULES = ("reliamq.outbox.store", "reliamq.idempotency.inbox", "reliamq.stores.database")
 RECONCILIATION_MODULES = ("reliamq.history.tracking.tracker", "reliamq.history.reconciliation.continuous.job")
 
 
 def preload_libraries() -> None:
     """Import the worker, the configured backends and the database driver. This runs none of the application's code."""
-    import_module("reliamq.cli.worker_process")
+    for name in WORKER_MODULES:
+        import_module(name)
 
     from reliamq.backends import import_backend
     from reliamq.settings import Settings

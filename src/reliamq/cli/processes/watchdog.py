@@ -9,7 +9,7 @@ import time
 
 __all__ = ["ParentWatchdog"]
 
-POLL_SECONDS = 0.2
+POLL_SECONDS = 1.0
 
 
 class ParentWatchdog(threading.Thread):

@@ -9,6 +9,7 @@ through a pipe.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import socket
@@ -112,6 +113,7 @@ def _prepare_fork(target: str) -> bool:
         return False
 
     preload_libraries()
+    gc.freeze()  # a collection in a child would copy every page that has an object
     return can_fork(module)  # a library may have started a thread
 
 

@@ -11,11 +11,8 @@ from typing import cast
 
 from reliamq.brokers import brokers_of
 from reliamq.deployment.migration.backend import MigratingBackend
-from reliamq.deployment.migration.coordinator import Coordinator
 from reliamq.deployment.migration.gate import open_gate, open_migrating_gate
-from reliamq.deployment.migration.progress import read_progress
 from reliamq.deployment.migration.routing import require_distinct
-from reliamq.deployment.migration.supervision import Supervisor
 from reliamq.deployment.registry.extension import RegistryExtension
 from reliamq.deployment.registry.sessions import has_metadata
 from reliamq.extensions import AppContext, Extension, WorkerContext
@@ -25,6 +22,9 @@ from reliamq.runtime.waits import Reason, Waits
 from reliamq.settings import Settings
 from reliamq.spi import Backend, BrokerUnavailable, KnowsIdentity, Publisher
 from reliamq.stores import Databases
+lazy from reliamq.deployment.migration.coordinator import Coordinator
+lazy from reliamq.deployment.migration.progress import read_progress
+lazy from reliamq.deployment.migration.supervision import Supervisor
 
 __all__ = ["MigrationExtension"]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from reliamq.deployment.state.checks.partitions import PartitionCheck
-from reliamq.deployment.state.checks.suite import list_checks
 from reliamq.deployment.state.layout import Layout
 from reliamq.extensions import AppContext, Extension
 from reliamq.monitoring import Check, CheckContext
+lazy from reliamq.deployment.state.checks.suite import list_checks
 
 __all__ = ["DeploymentStateExtension"]
 

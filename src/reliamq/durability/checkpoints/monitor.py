@@ -21,6 +21,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.ticks import aligned
 from reliamq.runtime.waits import Effect, Reason
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.stores.lock_table.checkpoint_state import DatabaseState
@@ -35,14 +36,17 @@ __all__ = ["CheckpointMonitor"]
 logger = logging.getLogger("reliamq.checkpoints")
 
 BUSY_INTERVAL_SECONDS = 1.0
-"""The shortest time between two checkpoints. A loss of less data than this may go unreported."""
+"""The usual time between two checkpoints. A loss of less data than this may go unreported."""
 PAUSE_FACTOR = 10
 """The pause is at least this multiple of a check's duration, so that many workers do not overload a broker."""
 MAX_PAUSE_SECONDS = 10.0
 IDLE_READ_SECONDS = 15.0
 IDLE_WRITE_SECONDS = 60.0
+IDLE_POLL_SECONDS = 0.5
 POLL_SECONDS = 0.2
 SHUTDOWN_SECONDS = 2.0
+SLOW_RESERVATION_SECONDS = 0.1
+"""After a longer reservation, the broker is read again. It may have been restored, and the write would hide that."""
 JOINING_SECONDS = 2.0
 JOINING = (Reason.CONNECTING, Reason.NOT_IN_GROUP)
 
@@ -85,6 +89,7 @@ class CheckpointMonitor:
         self._lead = 0.0
         self._clock_offset = time.time() - time.monotonic()
         self._activity = {group: component.active_at for group, component in components.items()}
+        self._represented: set[GroupKey] = set()  # they have handled messages since their own checkpoints
         self._reported: dict[GroupKey, int] = {}
         self._must_record_broker_loss = False
         self._has_reserved = False
@@ -119,7 +124,7 @@ class CheckpointMonitor:
 
     async def finish(self) -> None:
         """Write a final checkpoint for the next process, while `run` is still running."""
-        if self._broker is not None and self._active_groups():
+        if self._broker is not None and (self._active_groups() or self._represented):
             try:
                 async with asyncio.timeout(SHUTDOWN_SECONDS):
                     await self._check(self._broker, is_last=True)
@@ -179,9 +184,9 @@ class CheckpointMonitor:
 
     async def _wait_for_activity(self, check_seconds: float) -> None:
         deadline = self._read_all_at + IDLE_READ_SECONDS
-        await asyncio.sleep(max(BUSY_INTERVAL_SECONDS, min(PAUSE_FACTOR * check_seconds, MAX_PAUSE_SECONDS)))
+        await asyncio.sleep(aligned(max(BUSY_INTERVAL_SECONDS, min(PAUSE_FACTOR * check_seconds, MAX_PAUSE_SECONDS))))
         while not self._active_groups() and time.monotonic() < deadline:  # noqa: ASYNC110  # keeps the hot path free
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(aligned(min(BUSY_INTERVAL_SECONDS, IDLE_POLL_SECONDS)))
 
     def _active_groups(self) -> list[GroupKey]:
         return [group for group, component in self._components.items() if component.active_at != self._activity[group]]
@@ -196,13 +201,16 @@ class CheckpointMonitor:
         # The expected values must be older than the read, or a concurrent write would look like a loss
         expected = dict(self._expected)
         activity = {group: component.active_at for group, component in self._components.items()}
-        due = set(self._active_groups()) - postponed
         started = time.monotonic()
         self._checked_at = started
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
         unwatched = set(self._groups) - self._written_by_others(since=self._read_all_at)
         suspended = {group for group, health in self._components.items() if health.waits.effect >= Effect.UNSUBSCRIBE}
-        due -= suspended  # a command has deleted their checkpoints
+        active = set(self._active_groups()) - suspended  # a command has deleted their checkpoints
+        representative = None if is_last else self._representative(broker, suspended)
+        due = ({representative} if active and representative else active) - postponed
+        if is_last:
+            due |= self._represented - suspended
         unwatched -= suspended
         groups = sorted(due | unwatched if reads_all else due)
         stored = dict(zip(groups, await broker.read(groups), strict=True)) if groups else {}
@@ -221,12 +229,25 @@ class CheckpointMonitor:
         if due and not (may_advance and await self._advance(broker, sorted(due))):
             return False  # the same groups are due in the next round
 
-        self._activity |= {group: activity[group] for group in due}
+        covered = due | active if representative in due else due
+        self._activity |= {group: activity[group] for group in covered}
+        self._represented = (self._represented | covered) - due
         if reads_all:
             self._read_all_at = started
         self._failures.discard(KEEP_ON_BROKER)
         self._outages.discard(KEEP_ON_BROKER)
         return True
+
+    def _representative(self, broker: Checkpoints, suspended: Collection[GroupKey]) -> GroupKey | None:
+        """Return the group whose checkpoint advances for the messages of all, if the broker loses them together.
+
+        The others advance as in an idle worker, and when it stops. Only one with an inbox shows a loss of the database.
+        """
+        if not getattr(broker, "_are_lost_together", False):
+            return None
+
+        candidates = [group for group in self._groups if group not in suspended]
+        return min(candidates, key=lambda group: (group not in self._groups_with_inbox, group), default=None)
 
     def _written_by_others(self, since: float) -> set[GroupKey]:
         """Return the groups that another process has checked, or none if this one has just connected."""
@@ -252,12 +273,13 @@ class CheckpointMonitor:
         highest = max(max(self._expected[group], self._reserved[group]) for group in groups)
         database = None if self._lacks_database else self._database
         value = None
+        started = time.monotonic()
 
         if database is not None:
             try:
                 await self._disregard_other_databases(database, groups)
                 reserved = {group: self._reserved[group] for group in groups}
-                value = await database.reserve(groups, highest, partial(self._compare_database, reserved))
+                value = await database.reserve(groups, highest, partial(self._compare_database, reserved), reserved)
             except Exception as error:
                 if not self._database_failed(database, error):
                     return False
@@ -270,8 +292,7 @@ class CheckpointMonitor:
             value = max(highest + 1, int(self._local_time() * 1000))
             value += value % 2
 
-        if database is not None:
-            # The reservation takes time. A concurrent restore must be detected before the write hides it
+        if database is not None and time.monotonic() - started > SLOW_RESERVATION_SECONDS:
             await self._compare_broker(broker, groups)
 
         await broker.write(groups, value)

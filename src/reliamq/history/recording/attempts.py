@@ -8,7 +8,6 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from reliamq.consuming.observer import FinishedAttempt
 from reliamq.history.recording.buffer import EventBuffer
 from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import EventRecord
@@ -16,6 +15,7 @@ from reliamq.spi import Message, Undecodable, return_topic
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import Event, Evidence
 from reliamq.topics import Topic
+lazy from reliamq.consuming.observer import FinishedAttempt
 
 __all__ = ["AttemptRecorder"]
 

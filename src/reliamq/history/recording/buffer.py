@@ -17,7 +17,7 @@ from reliamq.history.storage.sources import prepared_source
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.polling import poll
-from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.tasks import background_tasks, run_until
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import is_unusable
@@ -49,6 +49,7 @@ class EventBuffer:
         self._databases = databases
         self._queues: dict[str | None, deque[EventRecord]] = {}
         self._size = 0
+        self._has_events = asyncio.Event()
         self._retry_at: dict[str | None, float] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_TENANTS)
         self._error_log = OutageLog(logger)
@@ -67,6 +68,7 @@ class EventBuffer:
             self._queues[tenant] = deque()
         self._queues[tenant].append(event)
         self._size += 1
+        self._has_events.set()
 
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[None]:
@@ -74,8 +76,14 @@ class EventBuffer:
         stop = anyio.Event()
         has_finished = anyio.Event()
 
+        async def wait_and_flush() -> None:
+            if not self._size:
+                self._has_events.clear()
+                await run_until(stop, self._has_events.wait())
+            await self._flush()
+
         async def write_until_stopped() -> None:
-            await poll(self._flush, FLUSH_SECONDS, stop=stop)
+            await poll(wait_and_flush, FLUSH_SECONDS, stop=stop)
             await self._flush()
             has_finished.set()
 

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import fields
+from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select, true
 from sqlalchemy.exc import DBAPIError
 
-from reliamq.database import lacks_table, now_seconds
+from reliamq.database import lacks_table, now_seconds, permanent_errors
 from reliamq.database.access import connect_for_reading
+from reliamq.database.autocommit import Autocommit
 from reliamq.database.safeguards.planner import use_indexes
-from reliamq.database.schema.restores import require_restored
+from reliamq.database.schema.restores import has_key, quoted_name, require_restored
 from reliamq.history.storage.sources import Source
 from reliamq.history.storage.store import StoredEvent
 from reliamq.idempotency.tables import lease, placed, processed
@@ -39,6 +42,8 @@ class SqlStore:
         self._sent = outbox_tables(source.tables).sent
         self._history = history_tables(source.tables)
         self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
+        self._autocommit = Autocommit(source.engine) if source.engine.dialect.name == "postgresql" else None
+        self._usable_tables: dict[Table, str] = {}  # with their names; `Autocommit` closes a connection after an error
 
     async def now(self) -> float:
         [(now,)] = await self._read(select(now_seconds()))
@@ -61,24 +66,18 @@ class SqlStore:
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
     ) -> Mapping[str, float] | None:
         table = self._tables[evidence]
-        query = self._select_processed(table, topic, group, message_type)
-        if self._engine.dialect.name == "postgresql" and ids:
-            rows = await self._read(query, each_id=ids)
+        parameters = {"topic": topic, "group": group, "type": message_type}
+        if self._engine.dialect.name == "postgresql":
+            rows = await self._look_up(_select_each_id(table), table, {**parameters, "ids": list(ids)})
         else:
-            rows = await self._read(query.where(self._among(table, ids)))
+            rows = await self._read(_select_processed(table).where(self._among(table, ids)), parameters)
         return None if table.name in self.missing_tables else dict(rows)
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
         for table in self._tables.values():
-            query = self._select_processed(table, topic, group, message_type)
-            if await self._read(query.order_by(table.c.message_id).limit(1)):  # the order selects the primary key
+            if await self._look_up(_select_first(table), table, {"topic": topic, "group": group, "type": message_type}):
                 return True
         return False
-
-    def _select_processed(self, table: Table, topic: str, group: str, message_type: str) -> Select[Any]:
-        query = select(table.c.message_id, table.c.expires_at)
-        query = query.filter_by(topic=topic, group_name=group, message_type=message_type)
-        return query.where(table.c.done) if "done" in table.c else query
 
     async def events(
         self, topic: str, group: str, ids: Sequence[str], limit: int | None = None
@@ -98,35 +97,74 @@ class SqlStore:
             return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
         return table.c.message_id.in_(ids)
 
-    async def _read(self, query: Select[Any], each_id: Sequence[str] = ()) -> Sequence[Any]:
-        tables = {table.name for table in _tables_of(query)}
-        if tables & self.missing_tables:
-            return []
+    async def _look_up(self, query: Select[Any], table: Table, parameters: Mapping[str, Any]) -> Sequence[Any]:
+        """Like `_read`, for a constant query that runs for each group. It takes one round trip instead of five."""
+        name = self._usable_tables.get(table)
+        if self._autocommit is not None and name is not None:
+            with permanent_errors(self._engine.url), self._noting_missing([table]):
+                async with self._autocommit.connect() as connection:
+                    rows = await connection.execute(_with_key_check(query), {**parameters, "table": name})
+                if all(is_restored for is_restored, *_ in rows):
+                    return [tuple(values) for _, *values in rows if values[0] is not None]
+            del self._usable_tables[table]
 
+        return await self._read(query, parameters, table)
+
+    async def _read(
+        self, query: Select[Any], parameters: Mapping[str, Any] | None = None, looked_up: Table | None = None
+    ) -> Sequence[Any]:
+        """Return the rows of a query, unless its table is being restored. `looked_up` is the table of `_look_up`."""
+        tables = _tables_of(query) if looked_up is None else [looked_up]
+        if self.missing_tables.isdisjoint(table.name for table in tables):
+            with self._noting_missing(tables):
+                async with connect_for_reading(self._engine) as connection:
+                    if looked_up is not None:
+                        await use_indexes(connection)
+                    rows = (await connection.execute(query, parameters)).all()
+                    await connection.run_sync(require_restored, *tables)
+                    if looked_up is not None:
+                        self._usable_tables[looked_up] = await connection.run_sync(quoted_name, looked_up)
+                return rows
+        return []
+
+    @contextmanager
+    def _noting_missing(self, tables: Sequence[Table]) -> Iterator[None]:
+        """End the block without an error if one of the tables is missing."""
         try:
-            return await self._execute(query, each_id)
+            yield
         except DBAPIError as error:
-            if not any(lacks_table(error, table) for table in tables):
+            if not any(lacks_table(error, table.name) for table in tables):
                 raise
-            self.missing_tables |= tables
-            return []
-
-    async def _execute(self, query: Select[Any], each_id: Sequence[str]) -> Sequence[Any]:
-        """Return the rows of a query, unless its table is being restored. With `each_id`, look up only these ids."""
-        async with connect_for_reading(self._engine) as connection:
-            if each_id:
-                await use_indexes(connection)
-            rows = (await connection.execute(_for_each(query, each_id) if each_id else query)).all()
-            await connection.run_sync(require_restored, *_tables_of(query))
-        return rows
+            self.missing_tables.update(table.name for table in tables)
 
 
-def _for_each(query: Select[Any], ids: Sequence[str]) -> Select[Any]:
-    """Return a PostgreSQL query that makes one lookup in the primary key for each id."""
+def _select_processed(table: Table) -> Select[Any]:
+    query = select(table.c.message_id, table.c.expires_at)
+    query = query.filter_by(topic=bindparam("topic"), group_name=bindparam("group"), message_type=bindparam("type"))
+    return query.where(table.c.done) if "done" in table.c else query
+
+
+@lru_cache(maxsize=64)
+def _select_first(table: Table) -> Select[Any]:
+    return _select_processed(table).order_by(table.c.message_id).limit(1)  # the order selects the primary key
+
+
+@lru_cache(maxsize=64)
+def _select_each_id(table: Table) -> Select[Any]:
+    """Return a PostgreSQL query that makes one lookup in the primary key for each of `ids`."""
     # With many topics, the planner underestimates a group's rows. For `= ANY`, PostgreSQL 15 then reads all of them
-    wanted = func.unnest(bindparam("ids", ids, ARRAY(String))).table_valued("id", name="wanted").render_derived()
-    found = query.where(query.selected_columns.message_id == wanted.c.id).limit(1).lateral("found")
+    ids = bindparam("ids", type_=ARRAY(String))
+    wanted = func.unnest(ids).table_valued("id", name="wanted").render_derived()
+    found = _select_processed(table).where(table.c.message_id == wanted.c.id).limit(1).lateral("found")
     return select(found).select_from(wanted.join(found, true()))
+
+
+@lru_cache(maxsize=128)
+def _with_key_check(query: Select[Any]) -> Select[Any]:
+    """Precede each row with whether `table` has its primary key. An empty result becomes one row of NULLs."""
+    check = select(has_key(bindparam("table", type_=String)).label("has_key")).subquery("restore")
+    rows = query.subquery("result")
+    return select(check, rows).select_from(check.outerjoin(rows, true()))
 
 
 def _tables_of(query: Select[Any]) -> Sequence[Table]:

@@ -13,6 +13,7 @@ from reliamq.operations.groups.handover import CATCH_UP_SECONDS, Handover, Renam
 from reliamq.operations.groups.pending import CatchUp
 from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.spi import KeepsCheckpoints, NotPermitted
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["describe_unfinished_recovery"]
 
@@ -44,19 +45,35 @@ async def _has_unnoticed_loss(context: RenameContext, handover: Handover) -> boo
     if not isinstance(backend, KeepsCheckpoints) or context.inventory.app.tenants is not None:
         return False
 
+    # A worker may advance the checkpoint of any of its groups for the messages of all
+    databases = await context.records.checkpoints()
+    keys = {(handover.topic, context.old)}
+    for database in databases:
+        keys.update((await database.read(_groups_with_inbox(context, backend))).reserved)
+    groups = sorted(keys)
+
     # In this order, a concurrent checkpoint does not look like a loss
-    key = (handover.topic, context.old)
     try:
         async with backend.checkpoints() as checkpoints:
-            (expected,) = await checkpoints.read([key])
+            values = await checkpoints.read(groups)
     except NotPermitted as error:  # workers also run without this permission
         logger.warning("cannot check whether the database of group '%s' has lost data: %s", context.old, error)
         return False
 
-    states = [await database.read([key]) for database in await context.records.checkpoints()]
+    states = [await database.read(groups) for database in databases]
 
-    was_reserved = expected % 2 == 1
-    return was_reserved and any(state.reserved.get(key, 0) < expected for state in states)
+    reserved = {group: value for group, value in zip(groups, values, strict=True) if value % 2}
+    return any(state.reserved.get(group, 0) < value for state in states for group, value in reserved.items())
+
+
+def _groups_with_inbox(context: RenameContext, backend: object) -> list[GroupKey]:
+    """Return the application's groups on a broker that have an inbox or leases, with their names before the rename."""
+    inventory = context.inventory
+    return [
+        (handler.topic.name, context.old if handler.group == context.new else handler.group)
+        for handler in inventory.app.handlers
+        if handler.effects != "repeatable" and inventory.brokers.backend_for(handler.topic.name) is backend
+    ]
 
 
 async def _may_have_pending_repairs(context: RenameContext, handover: Handover) -> bool:

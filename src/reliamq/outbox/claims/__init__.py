@@ -11,11 +11,11 @@ from __future__ import annotations
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL
-from reliamq.outbox.claims.mysql import MysqlClaims
 from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
-from reliamq.outbox.claims.sqlite import SqliteClaims
+lazy from reliamq.outbox.claims.mysql import MysqlClaims
+lazy from reliamq.outbox.claims.sqlite import SqliteClaims
 
 __all__ = ["claims_on"]
 

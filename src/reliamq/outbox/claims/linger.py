@@ -8,8 +8,8 @@ takes the application's only write lock twice. Neither a single message nor a ba
 grows with the time since the outbox was last empty. On PostgreSQL, it follows the duration of a claim, so that it is
 long only if the database or the relay is short of CPU.
 
-The handler of a single message goes first: the relay deletes the row a little later, because the two would compete for
-SQLite's write lock, or for the CPU of a process or a host that they share.
+On SQLite, the handler of a single message goes first: the relay deletes the row a little later, because the two would
+compete for the write lock.
 """
 
 from __future__ import annotations
@@ -19,10 +19,6 @@ import time
 from collections.abc import Sequence
 from datetime import timedelta
 
-import anyio
-
-from reliamq.outbox.wakeup import is_woken, register_wakeup
-from reliamq.settings import TableSettings
 from reliamq.spi import OutboxRow
 
 __all__ = ["Linger"]
@@ -42,12 +38,10 @@ class Linger:
 
     Args:
         dialect: The name of the database. On MySQL, the load is only detected.
-        tables: The prefix and schema of the outbox.
     """
 
-    def __init__(self, dialect: str, tables: TableSettings) -> None:
+    def __init__(self, dialect: str) -> None:
         self._dialect = dialect
-        self._tables = tables
         self._just_started = False
         self._since: float | None = None
         self._busy_claim_seconds = 0.0
@@ -83,12 +77,6 @@ class Linger:
             await asyncio.sleep(min(CLAIM_DURATIONS * self._busy_claim_seconds, limit))
 
     async def yield_to_handlers(self) -> None:
-        """Sleep after the first small batch was sent, so that its handlers go first."""
-        if not self._just_started:
-            return
-
-        if self._dialect == "sqlite":
+        """On SQLite, sleep after the first small batch was sent, so that its handlers go first."""
+        if self._just_started and self._dialect == "sqlite":
             await asyncio.sleep(HANDLER_SECONDS)
-        elif self._dialect == "postgresql" and not is_woken(self._tables):  # further messages must not wait
-            with register_wakeup(self._tables) as wakeup, anyio.move_on_after(HANDLER_SECONDS):
-                await wakeup.wait()

@@ -18,7 +18,7 @@ from sqlalchemy import Select, literal, or_, select, text
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
-from reliamq.outbox.autocommit import Executor
+from reliamq.database.autocommit import Executor
 from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.rows import Rows, exclusion_parameters
 from reliamq.outbox.table import BUCKETS

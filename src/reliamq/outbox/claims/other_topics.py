@@ -13,7 +13,7 @@ from functools import cache
 
 from sqlalchemy import ARRAY, BigInteger, Executable, String, all_, any_, bindparam, select, union_all
 
-from reliamq.outbox.autocommit import AutocommitConnection
+from reliamq.database.autocommit import AutocommitConnection
 from reliamq.outbox.claims.rows import LIMIT, Rows
 
 __all__ = ["KNOWN_POSITIONS", "OtherTopics"]

@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy import Integer, Select, bindparam, select, union_all
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from reliamq.outbox.autocommit import Executor
+from reliamq.database.autocommit import Executor
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,
     LIMIT,

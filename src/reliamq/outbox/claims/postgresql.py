@@ -27,8 +27,10 @@ from sqlalchemy import (
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
+from reliamq.database import now_seconds
+from reliamq.database.autocommit import Autocommit, AutocommitConnection, Executor
 from reliamq.database.safeguards.replication import SHOW_WARNINGS, touched
-from reliamq.outbox.autocommit import Autocommit, AutocommitConnection, Executor
+from reliamq.database.transaction_settings import set_local
 from reliamq.outbox.claims.lease_versions import ADDRESS, current_address, is_at
 from reliamq.outbox.claims.other_topics import KNOWN_POSITIONS
 from reliamq.outbox.claims.rows import (
@@ -43,7 +45,6 @@ from reliamq.outbox.claims.rows import (
 )
 from reliamq.outbox.claims.watermarks import LowWatermarks, first_pending, watermark_of
 from reliamq.outbox.table import BUCKETS
-from reliamq.outbox.transaction_settings import set_local
 
 __all__ = ["Lease", "PostgresqlClaims"]
 
@@ -57,12 +58,16 @@ class Lease:
 
     Attributes:
         buckets: The numbers of the leased buckets.
+        has_left_buckets: Whether other buckets have sendable rows too.
+        competitors: The other relays that have leased such buckets.
         lacks_rows: Whether the lease table lacks the row of a bucket that has sendable rows.
         has_standby: Whether commits wait for a standby.
         server_started_at: Identifies the server.
     """
 
     buckets: Sequence[int]
+    has_left_buckets: bool
+    competitors: Sequence[str]
     lacks_rows: bool
     has_standby: bool
     server_started_at: datetime
@@ -115,9 +120,9 @@ class PostgresqlClaims:
         parameters = {"relay": relay, "seconds": seconds, "watermarks": self._watermarks.positions}
         statement = _lease(self._rows, bool(excluded), take_half)
         found = (await connection.execute(statement, {**parameters, **exclusion_parameters(excluded)})).one()
-        buckets, lacks_rows, has_standby, server_started_at, _ = found
+        buckets, has_left_buckets, competitors, lacks_rows, has_standby, server_started_at, _ = found
         self._watermarks.record_server(server_started_at)
-        return Lease(buckets or (), lacks_rows, has_standby, server_started_at)
+        return Lease(buckets or (), has_left_buckets, competitors or (), lacks_rows, has_standby, server_started_at)
 
     async def first_rows(
         self,
@@ -237,8 +242,14 @@ def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
     chosen = select(free.c.address).order_by(free.c.since).limit(half if take_half else BUCKETS)
     leased = rows.lease(is_at(chosen)).returning(rows.lease_row.bucket).cte("leased")
 
+    lease_row = rows.lease_row
+    is_taken = lease_row.owner != bindparam("relay", type_=String), lease_row.until > now_seconds()
+    competitors = select(func.array_agg(lease_row.owner)).where(is_at(select(wanted.c.address)), *is_taken)
+
     return select(
         func.array_agg(leased.c.bucket).label("buckets"),
+        func.count(leased.c.bucket) < select(func.count()).select_from(wanted).scalar_subquery(),
+        competitors.scalar_subquery(),
         select(wanted).where(wanted.c.address.is_(None)).exists().label("lacks_rows"),
         literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby"),
         func.pg_postmaster_start_time().label("server_started_at"),

@@ -37,7 +37,7 @@ from sqlalchemy.dialects.postgresql import REGCLASS
 from sqlalchemy.sql.elements import Grouping
 
 from reliamq.database import name_of
-from reliamq.outbox.autocommit import Autocommit, AutocommitConnection
+from reliamq.database.autocommit import Autocommit, AutocommitConnection
 from reliamq.outbox.claims.other_topics import OtherTopics
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.table import BUCKETS

@@ -9,10 +9,10 @@ from functools import partial
 from sqlalchemy import func, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from reliamq.database.autocommit import reader_of
 from reliamq.database.safeguards.planner import use_indexes
 from reliamq.database.schema.restores import RestoreInProgress, require_restored
 from reliamq.outbox.admission import NotAdmitted
-from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.sequence.dialects import advance_sequence, block_producers
 from reliamq.outbox.sequence.high_watermark import MAX_LAG, HighWatermark, allowed_lag
 from reliamq.outbox.sequence.state import read_state

@@ -13,9 +13,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import MYSQL, full_name, lacks_table, name_of
+from reliamq.database.transaction_settings import set_local
 from reliamq.outbox.positions import remove
 from reliamq.outbox.table import OutboxTables, columns_of
-from reliamq.outbox.transaction_settings import set_local
 from reliamq.spi import Message
 
 __all__ = ["advance_sequence", "block_producers", "last_value_on_postgresql", "read_counter"]

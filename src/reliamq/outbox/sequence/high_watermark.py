@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, lacks_table, permanent_errors
 from reliamq.database.schema.restores import RestoreInProgress, require_restored
-from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import TableSettings
 from reliamq.spi import NotPermitted

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import BigInteger, ColumnElement, Select, Table, bindparam, false, func, literal, null, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from reliamq.outbox.autocommit import Executor
+from reliamq.database.autocommit import Executor
 from reliamq.outbox.sequence.dialects import last_value_on_postgresql, read_counter
 from reliamq.outbox.table import OutboxTables
 

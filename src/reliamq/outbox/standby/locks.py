@@ -14,8 +14,8 @@ from sqlalchemy.dialects.postgresql import OID
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import name_of
+from reliamq.database.autocommit import Autocommit
 from reliamq.database.connecting.servers import IS_BEHIND_POOLER
-from reliamq.outbox.autocommit import Autocommit
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import run_shielded

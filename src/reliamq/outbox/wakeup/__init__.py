@@ -14,7 +14,6 @@ from reliamq.outbox.wakeup.commits import (
 from reliamq.outbox.wakeup.listener import is_listening as is_listening, listening as listening
 from reliamq.outbox.wakeup.local import (
     Wakeup as Wakeup,
-    is_woken as is_woken,
     register_wakeup as register_wakeup,
     was_woken as was_woken,
 )

@@ -15,8 +15,8 @@ from math import inf
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.database.autocommit import Autocommit
 from reliamq.database.connecting.servers import IS_BEHIND_POOLER
-from reliamq.outbox.autocommit import Autocommit
 from reliamq.outbox.wakeup.channel import channel_of
 from reliamq.outbox.wakeup.local import Wakeup
 from reliamq.outbox.wakeup.sender import MAX_PAUSE_SECONDS, MIN_PAUSE_SECONDS, replacing_sender

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+lazy from psycopg import OperationalError
 
 from reliamq.database import open_engine
 from reliamq.database.connecting.servers import IS_BEHIND_POOLER
 from reliamq.database.urls import parse_url
 from reliamq.outbox.wakeup.channel import HAS_SPARE_CONNECTIONS, LISTENER_NAME, NO_SPARE_CONNECTIONS, channel_of
-from reliamq.outbox.wakeup.local import wake_local_relays
+from reliamq.outbox.wakeup.local import are_muted, wake_local_relays
 from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
@@ -28,6 +30,8 @@ __all__ = ["is_listening", "listening"]
 
 logger = logging.getLogger("reliamq.outbox")
 RECONNECT_DELAYS = {"first": 0.5, "ceiling": 10.0}
+MUTED_READ_SECONDS = 0.25
+"""While no relay wants the notifications, they are read this often, instead of one by one."""
 PROBE_SECONDS = 30.0
 """How often a statement checks the connection, because a half-open connection stays silent forever."""
 ONLY_POLLS = "cannot listen for PostgreSQL notifications, so the relay only polls for now: %s"
@@ -76,7 +80,7 @@ class _Listener:
         self._engine = engine.execution_options(isolation_level="AUTOCOMMIT")
         self._outbox = (url, tables)
         self._channel = channel_of(tables)
-        self._wake = partial(wake_local_relays, tables)
+        self._wake = partial(wake_local_relays, tables, is_remote=True)
         self._is_required = is_required
         self._delay = RetryDelay(**RECONNECT_DELAYS)
         self._log_throttle = LogThrottle()
@@ -117,8 +121,10 @@ class _Listener:
         driver = (await connection.get_raw_connection()).driver_connection
         if not connection.info[IS_BEHIND_POOLER]:
             await connection.exec_driver_sql(f"SET application_name = '{LISTENER_NAME}'")
-        subscribe = _subscribe_asyncpg if connection.dialect.driver == "asyncpg" else _subscribe_psycopg
-        receive = await subscribe(driver, self._channel, self._wake)
+        if connection.dialect.driver == "asyncpg":
+            receive = await _subscribe_asyncpg(driver, self._channel, self._wake)
+        else:
+            receive = await _subscribe_psycopg(driver, self._channel, self._wake, partial(are_muted, self._outbox[1]))
 
         self._delay.reset()
         self._wake()  # messages may have been committed while disconnected
@@ -147,11 +153,43 @@ async def _subscribe_asyncpg(driver: Any, channel: str, wake: Callable[[str], ob
     return partial(wait_for_event, is_lost, PROBE_SECONDS)
 
 
-async def _subscribe_psycopg(driver: Any, channel: str, wake: Callable[[str], object]) -> Receive:
+async def _subscribe_psycopg(
+    driver: Any, channel: str, wake: Callable[[str], object], is_muted: Callable[[], bool]
+) -> Receive:
     await driver.execute(f"LISTEN {channel}")
+    driver.add_notify_handler(lambda notification: wake(notification.payload))  # for those during a statement
+    connection = driver.pgconn
+    loop = asyncio.get_running_loop()
+    has_stopped = asyncio.Event()
+
+    def stop_reading(descriptor: int) -> None:
+        if not has_stopped.is_set():  # after an error, the descriptor may belong to another socket
+            loop.remove_reader(descriptor)
+            has_stopped.set()
+
+    # Through libpq, because `driver.notifies` takes several times as long, and wakes the process ten times a second
+    def read(descriptor: int) -> None:
+        try:
+            connection.consume_input()
+        except OperationalError:  # the next statement reports it
+            stop_reading(descriptor)
+
+        while notification := connection.notifies():
+            wake(notification.extra.decode(errors="replace"))
+        if is_muted():
+            stop_reading(descriptor)
 
     async def receive() -> None:
-        async for notification in driver.notifies(timeout=PROBE_SECONDS):
-            wake(notification.payload)
+        deadline = time.monotonic() + PROBE_SECONDS
+        while not driver.closed and (seconds := deadline - time.monotonic()) > 0:
+            descriptor = connection.socket
+            has_stopped.clear()
+            loop.add_reader(descriptor, read, descriptor)
+            try:
+                await wait_for_event(has_stopped, seconds)
+            finally:
+                stop_reading(descriptor)
+            if is_muted():
+                await asyncio.sleep(MUTED_READ_SECONDS)
 
     return receive

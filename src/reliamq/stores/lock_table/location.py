@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.access import connect_without_transaction
-from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.database.transaction_settings import set_idle_timeout
 from reliamq.spi import NotPermitted
 from reliamq.stores.lock_table.access import LockTable
 

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.access import connect_without_transaction
+from reliamq.database.autocommit import reader_of
 from reliamq.database.urls import shown
-from reliamq.outbox.autocommit import reader_of
 from reliamq.runtime.inactivity import inactivity_timeout
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError

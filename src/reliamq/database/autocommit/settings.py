@@ -18,7 +18,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.safeguards.pinging import is_relay_checkout
 from reliamq.database.safeguards.planner import INDEX_SCAN_SETTINGS
-from reliamq.outbox.transaction_settings import IDLE_TIMEOUT
+from reliamq.database.transaction_settings import IDLE_TIMEOUT
 
 __all__ = ["APPLY_SESSION_SETTINGS", "RESTORE", "TRANSACTION_SETTINGS", "restore_settings", "restoring"]
 

@@ -8,11 +8,14 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Dialect, Executable
 from sqlalchemy.dialects.postgresql import asyncpg as asyncpg_dialects, psycopg as psycopg_dialects
+lazy from psycopg import AsyncClientCursor, AsyncCursor
+lazy from psycopg.rows import tuple_row
 
-from reliamq.outbox.autocommit.settings import TRANSACTION_SETTINGS
+from reliamq.database.autocommit.settings import TRANSACTION_SETTINGS
 
 __all__ = ["Query", "Translator", "fetch"]
 
+MAX_CURSORS = 32
 DIALECTS: Mapping[str, Dialect] = {
     "asyncpg": asyncpg_dialects.dialect(),  # type: ignore[no-untyped-call]  # not annotated there
     "psycopg": psycopg_dialects.dialect(),  # type: ignore[no-untyped-call]
@@ -68,16 +71,18 @@ def _as_psycopg_value(value: object) -> object:
     return value
 
 
-async def fetch(connection: Any, query: Query, *, has_settings: bool) -> Sequence[Any]:
+async def fetch(connection: Any, query: Query, *, has_settings: bool, cursors: dict[str, Any]) -> Sequence[Any]:
     """Run a query in a transaction of its own, and return its rows. After an error, close the connection.
 
     Args:
         connection: The driver's connection. That of psycopg must be in autocommit mode.
         query: The query.
         has_settings: Whether the session has the settings. Otherwise, it may be behind a pooler.
+        cursors: Keeps psycopg's cursors of this connection, by statement.
     """
-    fetch_rows = _fetch_with_asyncpg if isinstance(query.values, list) else _fetch_with_psycopg
-    return await fetch_rows(connection, query, has_settings)
+    if isinstance(query.values, list):
+        return await _fetch_with_asyncpg(connection, query, has_settings)
+    return await _fetch_with_psycopg(connection, query, has_settings, cursors)
 
 
 async def _fetch_with_asyncpg(connection: Any, query: Query, has_settings: bool) -> Sequence[Any]:
@@ -91,13 +96,16 @@ async def _fetch_with_asyncpg(connection: Any, query: Query, has_settings: bool)
     return rows
 
 
-async def _fetch_with_psycopg(connection: Any, query: Query, has_settings: bool) -> Sequence[Any]:
-    from psycopg import AsyncClientCursor, AsyncCursor  # it is optional
-    from psycopg.rows import tuple_row
-
+async def _fetch_with_psycopg(
+    connection: Any, query: Query, has_settings: bool, cursors: dict[str, Any]
+) -> Sequence[Any]:
     cursor: AsyncCursor[Any]
     if has_settings:
-        cursor = await AsyncCursor(connection, row_factory=tuple_row).execute(*query, binary=True)
+        # A cursor that repeats its statement reuses the adapters of the parameters and the columns
+        cursor = cursors.pop(query.text, None) or AsyncCursor(connection, row_factory=tuple_row)
+        await cursor.execute(*query, binary=True)
+        if cursor.rowcount <= 1 and len(cursors) < MAX_CURSORS:  # it keeps its last result
+            cursors[query.text] = cursor
     else:  # PostgreSQL accepts several statements in one request only if the client binds the parameters
         cursor = AsyncClientCursor(connection, row_factory=tuple_row)
         await cursor.execute(f"{TRANSACTION_SETTINGS}; {query.text}", query.values)

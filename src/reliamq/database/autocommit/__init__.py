@@ -1,4 +1,4 @@
-"""Runs a relay's frequent PostgreSQL statements on the driver, in one round trip each: no ping, BEGIN, SET or COMMIT.
+"""Runs frequent background statements of PostgreSQL on the driver, in one round trip each: no ping, BEGIN, SET or COMMIT.
 
 SQLAlchemy compiles each statement once, and its pool provides the connection. A connection outside the pool would be a
 second one to each idle tenant database, where the relay and the monitoring share one, and would exceed the pool limit
@@ -8,7 +8,7 @@ Outside an explicit transaction the server commits without waiting for the clien
 For that, a statement that locks rows must have a small result: the server sends it before it commits.
 """
 
-from reliamq.outbox.autocommit.connection import (
+from reliamq.database.autocommit.connection import (
     Autocommit as Autocommit,
     AutocommitConnection as AutocommitConnection,
     Executor as Executor,

@@ -13,14 +13,16 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING
+from reliamq.database.autocommit.drivers import Query, Translator, fetch
+from reliamq.database.autocommit.settings import APPLY_SESSION_SETTINGS, RESTORE, restore_settings, restoring
 from reliamq.database.connecting.servers import IS_BEHIND_POOLER, leads_to_proxy
 from reliamq.database.safeguards.pinging import is_relay_checkout
 from reliamq.database.safeguards.replication import UnreplicatedCommit, replicated_commit
 from reliamq.database.sqlalchemy_internals import run_in_greenlet
-from reliamq.outbox.autocommit.drivers import Query, Translator, fetch
-from reliamq.outbox.autocommit.settings import APPLY_SESSION_SETTINGS, RESTORE, restore_settings, restoring
 
 __all__ = ["Autocommit", "AutocommitConnection", "Executor", "reader_of"]
+
+CURSORS = "reliamq_cursors"
 
 _prepared_dialects: WeakSet[Dialect] = WeakSet()  # engines that share a pool also share their dialect
 
@@ -114,8 +116,11 @@ class AutocommitConnection:
                 self._has_set_autocommit = True
             if RESTORE not in pooled.info:
                 pooled.info[RESTORE] = await self._apply_session_settings(pooled)
+
+            has_settings = pooled.info[RESTORE] is not None
+            cursors = pooled.info.setdefault(CURSORS, {})
             with replicated_commit(driver):
-                return Found(await fetch(driver, query, has_settings=pooled.info[RESTORE] is not None))
+                return Found(await fetch(driver, query, has_settings=has_settings, cursors=cursors))
         except BaseException as error:
             # The connection may be in a transaction, have unknown settings, or lead to a server that is read-only now
             is_lost = driver.is_closed() if self._is_asyncpg else driver.closed
@@ -134,7 +139,7 @@ class AutocommitConnection:
             return None
 
         query = Query(APPLY_SESSION_SETTINGS, [] if self._is_asyncpg else None)
-        return restoring(await fetch(pooled.driver_connection, query, has_settings=True))
+        return restoring(await fetch(pooled.driver_connection, query, has_settings=True, cursors={}))
 
     def _check_out(self, skips_ping: bool) -> PoolProxiedConnection:
         engine = self._engine.sync_engine

@@ -1,0 +1,63 @@
+"""What an idle minute and an order at light load may cost in requests, counted on the wire.
+
+The service is that of the ordinary day, with 30 topics and two workers. A request is one write of a client, so that
+pipelined commands count once. Each budget is less than one request per order above what is needed today.
+"""
+
+import time
+from copy import copy
+from typing import NamedTuple
+
+import pytest
+from benchmarks.deploy.service import CLUSTERS, proxied
+from benchmarks.ordinary.measurements import REAL
+from benchmarks.ordinary.service import Service
+
+from tests.system.scale.database import database_server
+
+pytestmark = [pytest.mark.full("scale"), pytest.mark.xdist_group("scale"), pytest.mark.timeout(900)]
+
+MINUTE = 60
+
+
+class Requests(NamedTuple):
+    database: float
+    broker: float
+
+
+IDLE_MINUTE = {"redis": Requests(1150, 620), "rabbitmq": Requests(1150, 2950), "kafka": Requests(1150, 5600)}
+ORDER = {"redis": Requests(13.7, 6.7), "rabbitmq": Requests(13.7, 6.1), "kafka": Requests(13.7, 8.4)}
+"""This includes the background work of the same time, and the producer."""
+
+
+def count_for_a_minute(service: Service, proxies) -> Requests:
+    service.deployment.run_for(REAL.settling_seconds)
+    clocks = (proxies.database, proxies.broker)
+    before = [copy(clock) for clock in clocks]
+    started = time.monotonic()
+
+    time.sleep(MINUTE)
+    minutes = (time.monotonic() - started) / MINUTE
+    return Requests(*((clock - earlier).requests / minutes for clock, earlier in zip(clocks, before, strict=True)))
+
+
+@pytest.mark.parametrize("broker", CLUSTERS)
+def test_an_idle_minute_and_an_order_stay_within_their_budgets(broker: str, request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(CLUSTERS[broker].stop_shared)
+    cluster = CLUSTERS[broker].shared()
+    cluster.wait_until_healthy()
+
+    with database_server() as server, proxied(cluster, server, REAL.topics, "today") as (deployment, proxies):
+        service = Service(deployment, "reliamq")
+        idle = count_for_a_minute(service, proxies)
+
+        service.start_producer(REAL.rate)
+        order = Requests(*(count / (MINUTE * REAL.rate) for count in count_for_a_minute(service, proxies)))
+        deployment.stop(service.producer)
+        numbers = service.order_numbers()
+        deployment.wait_for_effects(numbers)
+
+    assert len(numbers) > MINUTE * REAL.rate
+    for measured, budget in ((idle, IDLE_MINUTE[broker]), (order, ORDER[broker])):
+        assert measured.database <= budget.database, (idle, order)
+        assert measured.broker <= budget.broker, (idle, order)
