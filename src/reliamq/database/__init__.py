@@ -7,6 +7,7 @@ All timestamps come from the database clock (O8). The outbox and the idempotency
     access.py                                the isolation level, and connections for reading
     safeguards/                              protect an engine's transactions
     inserts/                                 the fast path of the outbox and the inbox
+    autocommit/                              single statements of relays and other background work
     schema/                                  table definitions, and checks of a database
     sessions/, native/, session_state/       the user's sessions and driver connections
     fence/                                   keeps a handler from ending its transaction

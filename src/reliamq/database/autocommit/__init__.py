@@ -1,4 +1,4 @@
-"""Runs frequent background statements of PostgreSQL on the driver, in one round trip each: no ping, BEGIN, SET or COMMIT.
+"""Runs frequent PostgreSQL statements on the driver, in one round trip each: no ping, BEGIN, SET or COMMIT.
 
 SQLAlchemy compiles each statement once, and its pool provides the connection. A connection outside the pool would be a
 second one to each idle tenant database, where the relay and the monitoring share one, and would exceed the pool limit
