@@ -51,8 +51,8 @@ RELEASE_0_3 = RELEASES[3]
 BEFORE_0_3 = RELEASES[:3]
 BEFORE_0_4 = RELEASES[:4]
 TODAY = ROOT / "src"
-OLD_KAFKA_CLIENT = ("aiokafka==0.14.0", "async-timeout==5.0.1")
-"""The releases before 0.4 cannot import aiokafka 0.15. The second package is a dependency of the first."""
+OLD_KAFKA_CLIENT = ("aiokafka==0.14.0", "async-timeout==5.0.1", "packaging==26.4")
+"""The releases before 0.4 cannot import aiokafka 0.15. The other packages are its dependencies."""
 OLD_RABBITMQ_CLIENT = ("aiormq==7.2.4", "pamqp==4.0.1")
 """The newest versions that the releases up to 0.4 allow."""
 
@@ -69,9 +69,10 @@ def environment(version: str) -> dict[str, str]:
     else:
         source = released_source(commit)
         path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
-        if commit in BEFORE_0_4 or commit not in RELEASES:  # the benchmarks also run other commits
+        requirements = (source / "pyproject.toml").read_text()  # the benchmarks also run other commits
+        if "zstd]>=0.14,<0.15" in requirements:
             path.append(released_clients(OLD_KAFKA_CLIENT))
-        if '"pamqp>=6' not in (source / "pyproject.toml").read_text():
+        if '"pamqp>=6' not in requirements:
             path.append(released_clients(OLD_RABBITMQ_CLIENT))
 
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}

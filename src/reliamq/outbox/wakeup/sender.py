@@ -70,6 +70,7 @@ class Sender:
         self._changed = threading.Condition(threading.Lock())
         self._locations: set[str] = set()
         self._due_at = inf
+        self._taken_due_at = inf
         self._repeat_at = -inf
         self._is_running = False
         self._is_closing = False
@@ -172,35 +173,35 @@ class Sender:
         """Send notifications as they become due, and return whether there were any."""
         channel = channel_of(self.tables)
         pause = MIN_PAUSE_SECONDS
-        resume_at = -inf
+        busy_until = -inf
 
-        while self._wait_until_due(deadline):
-            if (seconds := resume_at - time.monotonic()) > 0:
-                time.sleep(seconds)
-            pause = min(2 * pause, MAX_PAUSE_SECONDS) if seconds > 0 else MIN_PAUSE_SECONDS
+        while locations := self._take_due(deadline):
+            cursor.execute("; ".join(f"NOTIFY {channel}, '{location}'" for location in locations))
 
-            cursor.execute("; ".join(f"NOTIFY {channel}, '{location}'" for location in self._take_locations()))
-            resume_at = time.monotonic() + pause
-        return resume_at > -inf
+            is_busy = self._taken_due_at < busy_until
+            pause = min(2 * pause, MAX_PAUSE_SECONDS) if is_busy else MIN_PAUSE_SECONDS
+            busy_until = time.monotonic() + pause
+            if is_busy:  # after a single commit, the pause would only cost another wakeup
+                time.sleep(pause)
+        return busy_until > -inf
 
-    def _wait_until_due(self, deadline: float) -> bool:
-        """Return True when a notification is due, and False at the deadline or when closed."""
+    def _take_due(self, deadline: float) -> list[str]:
+        """Wait until a notification is due, and return its locations. At the deadline or when closed, return none."""
         with self._changed:
             while (now := time.monotonic()) < deadline and not self._is_done(inf):
-                if now >= self._due_at:
-                    return True
-                self._changed.wait(min(self._due_at, deadline) - now)
-        return False
+                if now < self._due_at:
+                    self._changed.wait(min(self._due_at, deadline) - now)
+                    continue
 
-    def _take_locations(self) -> list[str]:
-        with self._changed:
-            locations = list(self._locations)
-            if time.monotonic() < self._repeat_at:
-                self._due_at = self._repeat_at
-            else:
-                self._due_at = inf
-                self._locations.clear()
-        return locations
+                locations = list(self._locations)
+                self._taken_due_at = self._due_at
+                if now < self._repeat_at:
+                    self._due_at = self._repeat_at
+                else:
+                    self._due_at = inf
+                    self._locations.clear()
+                return locations
+        return []
 
 
 def _check(cursor: Any) -> str | None:
