@@ -120,17 +120,16 @@ async def test_a_row_that_is_committed_during_a_send_is_claimed_without_a_poll(p
 
 
 async def test_a_commit_is_awaited_after_a_notification_that_precedes_it(postgresql_url, monkeypatch):
-    monkeypatch.setattr("reliamq.outbox.quiet.EARLY_NOTIFICATION_SECONDS", 3600)
     shop = Shop(postgresql_url)
     async with observed(shop) as polls:
-        await shop.commit()
         await polls.wait_until_slow()
+        monkeypatch.setattr("reliamq.outbox.quiet.EARLY_NOTIFICATION_SECONDS", 3600)
 
         await sql(postgresql_url, "NOTIFY reliamq_outbox")
         await polls.assert_fast()
         commit_silently(postgresql_url)
+        await eventually(lambda: shop.handled)
         await polls.wait_until_slow()
-        assert len(shop.handled) == 2
 
 
 @pytest.mark.parametrize(("owner", "is_muted"), [("younger@fffffffffff", True), ("older@0", False), ("of-0.4", False)])

@@ -94,7 +94,7 @@ def _own_names(module: ModuleType) -> Iterator[str]:
     Of the conformance kit only its fixtures: its tests may get better names, and their constants are theirs.
     """
     is_kit = module.__name__.startswith("reliamq.testing")
-    for name, value in vars(module).items():
+    for name, value in inspect.getmembers(module):  # `vars` would not resolve lazy imports
         # Importing a submodule binds its name in the package. That does not make it public.
         if (
             isinstance(value, ModuleType)
