@@ -147,6 +147,7 @@ class Consumer:
 
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, limit)
+                settler.on_requeue = receiver.end_idle_wait  # only a later request may return the message again
                 await self._consume(subscription, receiver, dispatcher, in_flight, stop)
 
                 settle_seconds = max(MIN_SETTLE_SECONDS, self._settings.stop_deadline.total_seconds())
@@ -295,7 +296,7 @@ class Receiver:
         self._idle_wait = anyio.CancelScope()
 
     def end_idle_wait(self) -> None:
-        """Cancel a long wait for messages, which would keep a paused consumer in its group."""
+        """Cancel a long wait for messages, which would for example keep a paused consumer in its group."""
         self._idle_wait.cancel()
 
     async def run(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 
 import anyio
@@ -54,6 +54,7 @@ class Settler:
 
     Attributes:
         finished: How many deliveries were settled, not counting released ones.
+        on_requeue: Called when a message with a key starts on its way back to the broker.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class Settler:
         self._retry_delay = RetryDelay(first=0.2, ceiling=5.0)
         self._outage_log = OutageLog(logger)
         self.finished = 0
+        self.on_requeue: Callable[[], None] = lambda: None
 
         self._settlements = _Buffer[Settlement]()
         self._dead_lettered = _Buffer[DeadLettered]()
@@ -95,7 +97,9 @@ class Settler:
         elif isinstance(disposition, DeadLettered):
             self._dead_lettered.add(disposition)
         else:
-            self._requeues_buffered += _is_requeued_with_key(disposition)
+            if _is_requeued_with_key(disposition):
+                self._requeues_buffered += 1
+                self.on_requeue()
             self._releases += isinstance(disposition, Release)
             self._settlements.add(disposition)
 

@@ -45,6 +45,7 @@ class QuietFetches:
 
     def interrupt(self) -> None:
         """End the long fetches. Call this after changing a position."""
+        self._successors.clear()  # they expire
         for watch in self._watches.values():
             watch.end({})
 
@@ -58,7 +59,7 @@ class QuietFetches:
         # aiokafka sends a broker one fetch at a time, so a partition that is left out would have to wait too.
         is_quiet = may_wait and now - quiet_since >= QUIET_SECONDS and offsets.keys() == self._led_by(broker)
         watching: AbstractContextManager[Watch | None]
-        if successor is not None and is_quiet and successor.offsets == offsets and successor.replies != {}:
+        if successor is not None and is_quiet and successor.continues_at(offsets):
             watching = self._admin.shared_fetch(broker).resuming(successor)
         else:
             if successor is not None:

@@ -76,6 +76,10 @@ class Watch:
         self.replies = replies
         self.changed.set()
 
+    def continues_at(self, offsets: Offsets) -> bool:
+        """Return whether this successor can serve a fetch from these offsets."""
+        return offsets == self.offsets and self.replies != {} and time.monotonic() < self.expires_at
+
 
 class SharedFetch:
     """Fetches from one broker, on a separate connection of `client`, while there are watches."""
@@ -169,12 +173,8 @@ class SharedFetch:
                 watch.end({})
 
         for watch in watches:
-            if (
-                watch.replies
-                and watch.expires_at == inf
-                and (successor := _successor_of(watch))
-                and self._add(successor)
-            ):
+            successor = _successor_of(watch)
+            if successor is not None and self._add(successor):
                 watch.successor = successor
         self._watches = {watch for watch in self._watches if watch.replies is None}
 
@@ -198,9 +198,12 @@ class SharedFetch:
 
 def _successor_of(watch: Watch) -> Watch | None:
     """Return a watch from the offsets after the replies, unless they have an error or suggest a backlog."""
+    if not watch.replies or watch.expires_at < inf:  # the latter has not been resumed, so its consumer is busy
+        return None
+
     offsets = dict(watch.offsets)
     for topic, number in watch.offsets:
-        if reply := (watch.replies or {}).get(number):
+        if reply := watch.replies.get(number):
             anchor = last_anchor(reply[-1] or b"")
             if reply[1] or anchor is None or len(reply[-1]) > FEW_BYTES:
                 return None

@@ -4,14 +4,17 @@ import asyncio
 import logging
 from collections import Counter
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import anyio
 import pytest
 
-from reliamq import Reliamq, Settings
+from reliamq import Reliamq, RetryAfter, Settings
+from reliamq.consuming.settlement import Settler
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import ShareSubscription, present
 from reliamq.runtime.waits import Reason
+from reliamq.spi import Ack, Retry
 from reliamq.telemetry.health import ComponentHealth
 from tests.support.local_app import Order, working
 from tests.support.memory_log import MemoryBroker
@@ -86,6 +89,26 @@ async def test_the_first_message_after_a_quiet_time_is_handled_at_once():
         await eventually(lambda: handled)
 
     assert handled == [pytest.approx(published_at, abs=0.1)]
+
+
+async def test_a_blocking_retry_after_a_quiet_time_is_delivered_only_once_more(monkeypatch):
+    settled = []
+    add = Settler.add
+    monkeypatch.setattr(Settler, "add", lambda settler, outcome: settled.append(type(outcome)) or add(settler, outcome))
+    app = Reliamq(Settings(), backend=MemoryBroker().backend(partitions=1))
+    orders = app.topic("orders", Order, key=lambda order: "ada")
+
+    @app.handler(orders, group="billing", effects="repeatable")
+    async def fail_once(order: Order) -> None:
+        if not settled:
+            raise RetryAfter(timedelta(seconds=5))
+
+    async with working(app):
+        await anyio.sleep(10)
+        await orders.publish(Order(number=1))
+        await eventually(lambda: Ack in settled)
+
+    assert settled == [Retry, Ack]
 
 
 async def test_a_pause_ends_the_wait_of_an_idle_consumer(monkeypatch):
