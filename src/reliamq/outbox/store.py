@@ -216,15 +216,17 @@ class SqlOutboxStore:
     ) -> Sequence[OutboxRow] | None:
         """Claim on PostgreSQL. Return None if no bucket was leased."""
         async with claims.autocommit.connect() as connection:
-            lease = await claims.lease(connection, relay, seconds, excluded, take_half=not self._linger.is_active)
+            extra = None if self._sent is None else self._sent.last_replay_query
+            lease = await claims.lease(
+                connection, relay, seconds, excluded, extra, take_half=not self._linger.is_active
+            )
             self._sequence.record_server(lease.server_started_at)
             claim.competitors = lease.competitors
             if lease.buckets:
                 if not lease.has_left_buckets and not excluded:
                     self._complete_claims[relay] = claim
                 self._leased.setdefault(relay, set()).update(lease.buckets)
-                # A separate statement, whose snapshot lacks the rows that the previous owner of a bucket has settled
-                rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded)
+                rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded, lease.only_row)
                 if rows and lease.has_standby:  # a failover must not roll back a message that was published
                     await claims.confirm_replication(connection, lease)
                 return rows
@@ -279,17 +281,24 @@ class SqlOutboxStore:
             await connection.run_sync(add_missing_leases, self._tables)
 
     async def _first_rows(
-        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self,
+        connection: Executor,
+        buckets: Sequence[int],
+        limit: int,
+        max_bytes: int,
+        excluded: Sequence[str],
+        found: Sequence[Sequence[Any]] = (),
     ) -> list[OutboxRow]:
+        """Return the first sendable rows of leased buckets. `found` has their values, if the lease came with them."""
         # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found in the
         # same snapshot or a later one
         arguments = connection, buckets, limit, max_bytes, excluded
         while True:
             known_replays = self._replays
             if self._sent is not None and isinstance(self._claims, PostgresqlClaims):  # this saves a round trip
-                found = await self._claims.first_rows(*arguments, self._sent.last_replay_query)
+                found = found or await self._claims.first_rows(*arguments, self._sent.last_replay_query)
             else:
-                found = await self._claims.first_rows(*arguments)
+                found = found or await self._claims.first_rows(*arguments)
 
             extra = found[0][len(COLUMNS) :] if found else ()
             replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection, extra)
@@ -298,6 +307,7 @@ class SqlOutboxStore:
 
             self._replays = replays
             self._claims.reset()
+            found = ()
 
         rows = [outbox_row(values[: len(COLUMNS)], replays) for values in found]
 

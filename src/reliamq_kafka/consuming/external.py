@@ -98,6 +98,8 @@ class _Held:
 class ExternalMembership(Membership):
     """A membership on an external topic, whose windows hold records that are already decoded."""
 
+    _is_own_topic = False
+
     def __init__(
         self,
         admin: Admin,

@@ -22,7 +22,7 @@ from reliamq_kafka.wire.group_consumers import HEARTBEATS_PER_SESSION as MAX_HEA
 __all__ = ["HeartbeatPacer", "HeartbeatTurns"]
 
 logger = logging.getLogger("reliamq.kafka")
-MAX_TURNS = 4
+MAX_TURNS = 6
 ALERT_SECONDS = 5.0
 """After a step of a rebalance, all consumers send every heartbeat for this long."""
 SLOW_SECONDS = 0.25

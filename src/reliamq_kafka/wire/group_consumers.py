@@ -41,12 +41,14 @@ LEAVE_ATTEMPTS = 10
 """A LeaveGroup request can time out, or overtake the consumer's JoinGroup request. It is then repeated."""
 METADATA_MAX_AGE_SECONDS = 10
 """How often a consumer refreshes its metadata, to notice added partitions and recreated topics."""
+OWN_TOPIC_AGE_FACTOR = 3
+"""On reliamq's own topics that is only a fallback, because `reliamq repartition` restarts their consumers."""
 FETCHER_TIMER_SECONDS = 5
 """How often aiokafka's fetch task wakes without a cause. Responses, polls, seeks and assignments wake it at once."""
 
 
 def create_group_consumer(
-    admin: Admin, settings: KafkaSettings, group: str, assignor: type, **options: Any
+    admin: Admin, settings: KafkaSettings, group: str, assignor: type, *, is_own_topic: bool = False, **options: Any
 ) -> Consumer:
     """Create a consumer to pass to `join_group`.
 
@@ -55,6 +57,7 @@ def create_group_consumer(
         settings: The cluster's settings.
         group: The id of the consumer group.
         assignor: The partition assignment strategy.
+        is_own_topic: Whether reliamq manages the topic's partitions.
         **options: Further arguments for `Consumer`.
     """
     session_ms = int(settings.session_timeout_seconds * 1000)
@@ -69,7 +72,7 @@ def create_group_consumer(
         heartbeat_interval_ms=session_ms // HEARTBEATS_PER_SESSION,
         rebalance_timeout_ms=int(settings.rebalance_timeout_seconds * 1000),
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
-        metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * 1000,
+        metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * (OWN_TOPIC_AGE_FACTOR if is_own_topic else 1) * 1000,
         consumer_timeout_ms=FETCHER_TIMER_SECONDS * 1000,
     )
     Failover(client_of(consumer), login, settings.connection(), shared=admin.failover)

@@ -29,7 +29,7 @@ def longest_gap(times: list[float]) -> float:
     return max(later - earlier for earlier, later in pairwise(sorted(times)))
 
 
-@pytest.mark.parametrize(("consumers", "period"), [(1, INTERVAL), (2, 2 * INTERVAL), (30, 4 * INTERVAL)])
+@pytest.mark.parametrize(("consumers", "period"), [(1, INTERVAL), (2, 2 * INTERVAL), (30, 6 * INTERVAL)])
 async def test_a_worker_hears_of_a_rebalance_as_early_as_a_single_consumer(consumers: int, period: float) -> None:
     turns = HeartbeatTurns(read_settings("kafka://127.0.0.1:1", {}), lambda: consumers)
     sent = [[] for _ in range(consumers)]

@@ -83,6 +83,46 @@ async def test_a_statement_that_fails_or_is_cancelled_leaves_no_transaction(url:
             assert other.scalar(text("SELECT count(*) FROM reliamq_outbox")) == 1
 
 
+async def test_relays_that_compete_for_single_rows_get_each_of_them_once(engine: AsyncEngine) -> None:
+    claimed = []
+
+    async def relay(name: str) -> None:
+        store = SqlOutboxStore(engine)
+        while True:
+            if rows := await store.claim(name, limit=10, lease=LEASE):
+                claimed.extend(row.message.id for row in rows)
+                await store.settle(name, confirmed=rows, rejected=())
+
+    added = []
+    async with anyio.create_task_group() as tasks:
+        for name in "abc":
+            tasks.start_soon(relay, name)
+        for number in range(50):
+            added.extend(await add(engine, ("account", number)))
+            await eventually(lambda: len(claimed) >= len(added))
+        tasks.cancel_scope.cancel()
+
+    assert claimed == added
+
+
+@pytest.mark.parametrize("size", [10, 10_000])
+async def test_only_a_small_row_comes_with_the_statement_that_locks_its_lease(
+    engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    first_rows = PostgresqlClaims.first_rows
+    reads = []
+
+    async def counted_first_rows(*arguments):
+        reads.append(arguments)
+        return await first_rows(*arguments)
+
+    monkeypatch.setattr(PostgresqlClaims, "first_rows", counted_first_rows)
+    added = await add(engine, ("a" * size, 1))
+
+    assert [row.message.id for row in await store.claim("relay", limit=10, lease=LEASE)] == added
+    assert len(reads) == (size > 10)
+
+
 async def test_a_connection_that_is_lost_during_a_send_does_not_cause_a_duplicate(
     engine: AsyncEngine, store: SqlOutboxStore, sync_engine: Engine
 ) -> None:

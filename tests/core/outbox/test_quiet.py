@@ -88,7 +88,7 @@ async def test_a_commit_and_a_due_time_end_the_slow_sleep(postgresql_url, monkey
         await eventually(lambda: len(shop.handled) == 2)
 
 
-async def test_an_announced_message_takes_three_statements(postgresql_url):
+async def test_an_announced_message_takes_two_statements(postgresql_url):
     shop = Shop(postgresql_url)
     async with observed(shop) as polls:
         await shop.commit()
@@ -98,7 +98,7 @@ async def test_an_announced_message_takes_three_statements(postgresql_url):
         polls.clear()
         await shop.commit()
         await eventually(lambda: "settle" in polls and polls[-1] == "slow")
-        assert [kind for kind in polls if kind != "slow"] == ["lease", "read", "settle"]
+        assert [kind for kind in polls if kind != "slow"] == ["lease", "settle"]
 
 
 async def test_a_row_that_is_committed_during_a_send_is_claimed_without_a_poll(postgresql_url, monkeypatch):

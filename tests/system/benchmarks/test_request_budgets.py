@@ -26,7 +26,7 @@ class Requests(NamedTuple):
 
 
 IDLE_MINUTE = {"redis": Requests(1150, 620), "rabbitmq": Requests(1150, 2950), "kafka": Requests(1150, 5600)}
-ORDER = {"redis": Requests(13.7, 6.7), "rabbitmq": Requests(13.7, 6.1), "kafka": Requests(13.7, 8.4)}
+ORDER = {"redis": Requests(12.8, 6.7), "rabbitmq": Requests(12.8, 6.1), "kafka": Requests(12.8, 8.4)}
 """This includes the background work of the same time, and the producer."""
 
 

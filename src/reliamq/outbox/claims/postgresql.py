@@ -10,6 +10,7 @@ from typing import Any
 
 from sqlalchemy import (
     ARRAY,
+    CTE,
     Executable,
     Integer,
     Select,
@@ -49,6 +50,8 @@ from reliamq.outbox.table import BUCKETS
 __all__ = ["Lease", "PostgresqlClaims"]
 
 TOPIC_COLUMN = COLUMNS.index("topic")
+MAX_INLINE_BYTES = 4096
+"""The limit for the body, the headers and the key of a row that comes with its lease. That result must be small."""
 LEASED_BUCKETS = bindparam("buckets", type_=ARRAY(Integer))
 
 
@@ -63,6 +66,7 @@ class Lease:
         lacks_rows: Whether the lease table lacks the row of a bucket that has sendable rows.
         has_standby: Whether commits wait for a standby.
         server_started_at: Identifies the server.
+        only_row: The result of `PostgresqlClaims.first_rows` if that is one small row. Otherwise, it is empty.
     """
 
     buckets: Sequence[int]
@@ -71,6 +75,7 @@ class Lease:
     lacks_rows: bool
     has_standby: bool
     server_started_at: datetime
+    only_row: Sequence[Sequence[Any]]
 
 
 class PostgresqlClaims:
@@ -114,15 +119,30 @@ class PostgresqlClaims:
         return has_rows, value
 
     async def lease(
-        self, connection: AutocommitConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
+        self,
+        connection: AutocommitConnection,
+        relay: str,
+        seconds: float,
+        excluded: Sequence[str],
+        extra: Select[Any] | None,
+        *,
+        take_half: bool,
     ) -> Lease:
-        """Lease the free buckets that have sendable rows, and commit. See `PlainClaims.lease` for the arguments."""
-        parameters = {"relay": relay, "seconds": seconds, "watermarks": self._watermarks.positions}
-        statement = _lease(self._rows, bool(excluded), take_half)
+        """Lease the free buckets that have sendable rows, and commit. See `PlainClaims.lease` and `first_rows`."""
+        watermarks = self._watermarks.positions
+        parameters = {"relay": relay, "seconds": seconds, "watermarks": watermarks}
+        statement = _lease(self._rows, bool(excluded), take_half, extra)
         found = (await connection.execute(statement, {**parameters, **exclusion_parameters(excluded)})).one()
-        buckets, has_left_buckets, competitors, lacks_rows, has_standby, server_started_at, _ = found
+        buckets, has_left_buckets, competitors, lacks_rows, has_standby, server_started_at, _, *row = found
         self._watermarks.record_server(server_started_at)
-        return Lease(buckets or (), has_left_buckets, competitors or (), lacks_rows, has_standby, server_started_at)
+
+        # After a reset of the watermarks, there may be earlier rows
+        only_row = [row] if row[0] is not None and self._watermarks.positions is watermarks else []
+        if only_row:
+            self._watermarks.record_claim(row[0], 1)
+        return Lease(
+            buckets or (), has_left_buckets, competitors or (), lacks_rows, has_standby, server_started_at, only_row
+        )
 
     async def first_rows(
         self,
@@ -229,7 +249,7 @@ def _with_early_rows(rows: Rows, has_excluded: bool, oldest: Select[Any]) -> Sel
 
 
 @cache
-def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
+def _lease(rows: Rows, has_excluded: bool, take_half: bool, extra: Select[Any] | None) -> Executable:
     """Return the statement that leases the free buckets with sendable rows, and returns the values of a `Lease`."""
     bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
     has_rows = _first(rows, bucket.c.number, has_excluded).limit(1).scalar_subquery().is_not(None)
@@ -246,16 +266,35 @@ def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
     is_taken = lease_row.owner != bindparam("relay", type_=String), lease_row.until > now_seconds()
     competitors = select(func.array_agg(lease_row.owner)).where(is_at(select(wanted.c.address)), *is_taken)
 
-    return select(
+    summary = select(
         func.array_agg(leased.c.bucket).label("buckets"),
-        func.count(leased.c.bucket) < select(func.count()).select_from(wanted).scalar_subquery(),
-        competitors.scalar_subquery(),
+        (func.count(leased.c.bucket) < select(func.count()).select_from(wanted).scalar_subquery()).label("has_left"),
+        competitors.scalar_subquery().label("competitors"),
         select(wanted).where(wanted.c.address.is_(None)).exists().label("lacks_rows"),
         literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby"),
         func.pg_postmaster_start_time().label("server_started_at"),
         # A lease need not survive a database crash, because losing it only ends it early
-        literal_column("set_config('synchronous_commit', 'off', true)"),
-    )
+        literal_column("set_config('synchronous_commit', 'off', true)").label("synchronous_commit"),
+    ).subquery("summary")
+
+    row = _only_row(rows, has_excluded, leased).subquery("only_row")
+    extra_columns = () if extra is None else extra.selected_columns
+    return select(summary, row, *extra_columns).select_from(summary.outerjoin(row, true()))
+
+
+def _only_row(rows: Rows, has_excluded: bool, leased: CTE) -> Select[Any]:
+    """Return a query for the sendable row of the leased buckets, if there is only one and it is small.
+
+    Its snapshot precedes the lease. But a lease is updated by its address, so it has not changed since the snapshot,
+    which therefore lacks the rows that the previous owner has settled.
+    """
+    first = _first(rows, leased.c.bucket, has_excluded).limit(2).lateral("first")
+    found = select(first.c.position).select_from(leased.join(first, true())).limit(2).subquery("found")
+    position = select(func.min(found.c.position)).having(func.count() == 1).scalar_subquery()
+
+    row = rows.row
+    is_small = func.greatest(*map(func.octet_length, (row.body, row.headers, row.key))) <= MAX_INLINE_BYTES
+    return select(*rows.columns).where(row.position == position, is_small).offset(0)
 
 
 @cache
