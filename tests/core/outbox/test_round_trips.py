@@ -26,7 +26,7 @@ from tests.support.servers.proxy import Direction, Proxy
 pytestmark = [pytest.mark.anyio, pytest.mark.full("postgresql"), pytest.mark.xdist_group("own databases")]
 LEASE = timedelta(seconds=30)
 WARM_UP = 8  # psycopg prepares a statement at its sixth execution
-REPEATS = 4  # the best counts, because a relay occasionally also prepares a statement or advances its watermarks
+REPEATS = 4  # the best counts, because a relay occasionally has other work, such as preparing a statement
 SIDE_POLLS = ("delayed.POLL_SECONDS", "clock_steps.CHECK_SECONDS", "claims.watermarks.FULL_SCAN_SECONDS")
 
 
