@@ -138,7 +138,7 @@ class AutocommitConnection:
         if is_behind_pooler:
             return None
 
-        query = Query(APPLY_SESSION_SETTINGS, [] if self._is_asyncpg else None)
+        query = Query(APPLY_SESSION_SETTINGS, [] if self._is_asyncpg else {})
         return restoring(await fetch(pooled.driver_connection, query, has_settings=True, cursors={}))
 
     def _check_out(self, skips_ping: bool) -> PoolProxiedConnection:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Dialect, Executable
 from sqlalchemy.dialects.postgresql import asyncpg as asyncpg_dialects, psycopg as psycopg_dialects
-lazy from psycopg import AsyncClientCursor, AsyncCursor
+lazy from psycopg import AsyncClientCursor, AsyncCursor, AsyncRawCursor
 lazy from psycopg.rows import tuple_row
 
 from reliamq.database.autocommit.settings import TRANSACTION_SETTINGS
@@ -16,6 +17,7 @@ from reliamq.database.autocommit.settings import TRANSACTION_SETTINGS
 __all__ = ["Query", "Translator", "fetch"]
 
 MAX_CURSORS = 32
+PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 DIALECTS: Mapping[str, Dialect] = {
     "asyncpg": asyncpg_dialects.dialect(),  # type: ignore[no-untyped-call]  # not annotated there
     "psycopg": psycopg_dialects.dialect(),  # type: ignore[no-untyped-call]
@@ -102,8 +104,9 @@ async def _fetch_with_psycopg(
     cursor: AsyncCursor[Any]
     if has_settings:
         # A cursor that repeats its statement reuses the adapters of the parameters and the columns
-        cursor = cursors.pop(query.text, None) or AsyncCursor(connection, row_factory=tuple_row)
-        await cursor.execute(*query, binary=True)
+        cursor = cursors.pop(query.text, None) or AsyncRawCursor(connection, row_factory=tuple_row)
+        text, names = _with_numbered_parameters(query.text)
+        await cursor.execute(text, [query.values[name] for name in names], binary=True)
         if cursor.rowcount <= 1 and len(cursors) < MAX_CURSORS:  # it keeps its last result
             cursors[query.text] = cursor
     else:  # PostgreSQL accepts several statements in one request only if the client binds the parameters
@@ -112,3 +115,10 @@ async def _fetch_with_psycopg(
         while cursor.nextset():
             pass
     return await cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.ntuples else ()
+
+
+@lru_cache(maxsize=1024)
+def _with_numbered_parameters(text: str) -> tuple[str, Sequence[str]]:
+    """Return a query in PostgreSQL's own form, and its parameters' names. psycopg parses a long query every time."""
+    names = tuple(dict.fromkeys(PLACEHOLDER.findall(text)))
+    return text % {name: f"${number}" for number, name in enumerate(names, 1)}, names
