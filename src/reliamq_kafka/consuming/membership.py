@@ -87,8 +87,6 @@ FAST_POLL_SECONDS = 0.02
 aiokafka sends a broker one fetch at a time. A partition that is resumed must therefore wait for the end of a fetch
 from other partitions, which may have no records. A window that drains more slowly outlasts that wait.
 """
-EMPTY_POLL_SECONDS = 10.0
-"""Without news from a fetch, a poll only reports the client's errors, and shows it that the consumer is alive."""
 MAX_POLL_RECORDS = 400
 """The maximum number of records in a poll. It is small, because unpacking the records delays heartbeats."""
 REJOIN_SECONDS = 0.5
@@ -229,9 +227,7 @@ class Membership(Presence):
 
     async def _fetch_until_idle(self, consumer: Consumer, read_ahead: ReadAhead) -> None:
         fast_until = -math.inf
-        poll_at = -math.inf
         while not self.is_idle():
-            has_news = self._should_poll.is_set()
             self._should_poll.clear()
             self._check_rebalance(self._listener)
             await self._check_for_rollback()
@@ -249,14 +245,9 @@ class Membership(Presence):
             read_ahead.wait_seconds = wait
 
             is_steady = all(should_fetch.values()) and self._unopened is None and not self._listener.revoked
-            is_waiting = wait == WAIT_SECONDS and is_steady and not self._is_draining
-            if has_news or consumer.buffer or not is_waiting or time.monotonic() >= poll_at:
-                poll_at = time.monotonic() + min(EMPTY_POLL_SECONDS, self._settings.poll_interval_seconds / 3)
-                if await self._poll(consumer, read_ahead):
-                    read_ahead.update(is_starved=False)
-                    continue
-
-            if is_waiting and self._busy:
+            if await self._poll(consumer, read_ahead):
+                read_ahead.update(is_starved=False)
+            elif wait == WAIT_SECONDS and is_steady and self._busy and not self._is_draining:
                 # The worker has a request open, so the consumer cannot become idle sooner, except through `abandon`.
                 await wait_for_event(self._should_poll, aligned(IDLE_SECONDS))
             else:

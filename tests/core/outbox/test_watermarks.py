@@ -309,26 +309,27 @@ async def test_each_key_is_sent_in_commit_order_under_random_transactions(engine
 
 
 @on_postgresql
+@pytest.mark.parametrize(("reading_step", "total"), [("lease", 4), ("first_rows", 5)])  # a single row needs no read
 async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_key(
-    engine: AsyncEngine, retaining_store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
+    engine: AsyncEngine, retaining_store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch, reading_step: str, total: int
 ) -> None:
     """The replay commits just before the claim reads its rows, from a watermark above the replayed rows."""
     for number in range(3):
         await add(engine, ("a", number))
         await send_all(retaining_store)
-    await add(engine, ("a", 3))
+    await add(engine, *(("a", number) for number in range(3, total)))
     replayed = []
-    first_rows = PostgresqlClaims.first_rows
+    read = getattr(PostgresqlClaims, reading_step)
 
-    async def replay_first(*arguments):
+    async def replay_first(*arguments, **options):
         if not replayed:
             command = SqlOutboxStore(engine, keep=timedelta(days=1))
             replayed.append(await command.replay(since=timedelta(hours=1)))
-        return await first_rows(*arguments)
+        return await read(*arguments, **options)
 
-    monkeypatch.setattr(PostgresqlClaims, "first_rows", replay_first)
+    monkeypatch.setattr(PostgresqlClaims, reading_step, replay_first)
 
-    assert numbers_of("a", await send_all(retaining_store)) == [0, 1, 2, 3]
+    assert numbers_of("a", await send_all(retaining_store)) == list(range(total))
 
 
 @on_postgresql

@@ -17,7 +17,7 @@ from reliamq.database.autocommit.settings import TRANSACTION_SETTINGS
 __all__ = ["Query", "Translator", "fetch"]
 
 MAX_CURSORS = 32
-PLACEHOLDER = re.compile(r"%\((\w+)\)s")
+PLACEHOLDER = re.compile(r"%%|%\((\w+)\)s")
 DIALECTS: Mapping[str, Dialect] = {
     "asyncpg": asyncpg_dialects.dialect(),  # type: ignore[no-untyped-call]  # not annotated there
     "psycopg": psycopg_dialects.dialect(),  # type: ignore[no-untyped-call]
@@ -120,5 +120,5 @@ async def _fetch_with_psycopg(
 @lru_cache(maxsize=1024)
 def _with_numbered_parameters(text: str) -> tuple[str, Sequence[str]]:
     """Return a query in PostgreSQL's own form, and its parameters' names. psycopg parses a long query every time."""
-    names = tuple(dict.fromkeys(PLACEHOLDER.findall(text)))
+    names = tuple(dict.fromkeys(name for name in PLACEHOLDER.findall(text) if name))
     return text % {name: f"${number}" for number, name in enumerate(names, 1)}, names
