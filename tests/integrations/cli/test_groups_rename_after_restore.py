@@ -76,6 +76,16 @@ async def test_a_group_that_has_not_run_since_a_restore_keeps_its_name(tmp_path:
     await reliamq(billing(tmp_path, "new"), "groups rename old new --yes --allow-repeats")
 
 
+async def test_a_restore_that_only_the_checkpoint_of_another_group_shows_also_prevents_a_rename(tmp_path: Path) -> None:
+    """A worker that crashes may have advanced one checkpoint for all of its groups."""
+    await lose_an_effect(billing(tmp_path, "books"), tmp_path)
+    old = billing(tmp_path, "books").handle("old")
+    await old.start()
+
+    result = await reliamq(billing(tmp_path, "books").handle("new"), "groups rename old new --yes", code=1)
+    assert "follow-up messages would get new ids" in result.stderr
+
+
 async def test_a_rename_waits_for_the_repaired_messages_and_its_rollback_does_not(shop, tmp_path: Path) -> None:
     old = billing(tmp_path, "old")
     await run_until_the_loss_is_recorded(old, tmp_path)
