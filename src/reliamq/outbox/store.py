@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -215,18 +216,19 @@ class SqlOutboxStore:
         claim: ClaimedRows,
     ) -> Sequence[OutboxRow] | None:
         """Claim on PostgreSQL. Return None if no bucket was leased."""
+        take_half = not self._linger.is_active
+        replay = None if self._sent is None else self._sent.last_replay_query  # reading it with the rows saves a trip
+
         async with claims.autocommit.connect() as connection:
-            extra = None if self._sent is None else self._sent.last_replay_query
-            lease = await claims.lease(
-                connection, relay, seconds, excluded, extra, take_half=not self._linger.is_active
-            )
+            lease = await claims.lease(connection, relay, seconds, excluded, replay, take_half=take_half)
             self._sequence.record_server(lease.server_started_at)
             claim.competitors = lease.competitors
             if lease.buckets:
                 if not lease.has_left_buckets and not excluded:
                     self._complete_claims[relay] = claim
                 self._leased.setdefault(relay, set()).update(lease.buckets)
-                rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded, lease.only_row)
+                read = partial(claims.first_rows, connection, lease.buckets, limit, max_bytes, excluded, replay)
+                rows = await self._first_rows(connection, read, lease.only_row)
                 if rows and lease.has_standby:  # a failover must not roll back a message that was published
                     await claims.confirm_replication(connection, lease)
                 return rows
@@ -247,10 +249,11 @@ class SqlOutboxStore:
             # A short, separate transaction, because other relays cannot lease a bucket until it ends
             async with connection.begin():
                 buckets = await claims.lease(connection, relay, seconds, excluded, take_half=take_half)
+                read = partial(claims.first_rows, connection, buckets, limit, max_bytes, excluded)
                 # A second transaction costs more than reading a few rows here. Only on SQLite, because a server that
                 # cannot deliver a large result to a frozen relay would hold these locks forever
                 if buckets and self._is_sqlite and self._expects_few:
-                    rows = await self._first_rows(connection, buckets, limit, max_bytes, excluded)
+                    rows = await self._first_rows(connection, read)
             if rows:
                 return rows
             if not buckets:
@@ -259,7 +262,7 @@ class SqlOutboxStore:
                 return None
 
             await connection.execution_options(**{READING: True})
-            rows = await self._first_rows(connection, buckets, limit, max_bytes, excluded)
+            rows = await self._first_rows(connection, read)
             if rows and await claims.has_synchronous_standby(connection):
                 await self._confirm_replication(connection, buckets[0])
         return rows
@@ -283,22 +286,15 @@ class SqlOutboxStore:
     async def _first_rows(
         self,
         connection: Executor,
-        buckets: Sequence[int],
-        limit: int,
-        max_bytes: int,
-        excluded: Sequence[str],
+        read: Callable[[], Awaitable[Sequence[Sequence[Any]]]],
         found: Sequence[Sequence[Any]] = (),
     ) -> list[OutboxRow]:
-        """Return the first sendable rows of leased buckets. `found` has their values, if the lease came with them."""
+        """Return the first sendable rows of leased buckets: `found` if the lease came with them, or those of `read`."""
         # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found in the
         # same snapshot or a later one
-        arguments = connection, buckets, limit, max_bytes, excluded
         while True:
             known_replays = self._replays
-            if self._sent is not None and isinstance(self._claims, PostgresqlClaims):  # this saves a round trip
-                found = found or await self._claims.first_rows(*arguments, self._sent.last_replay_query)
-            else:
-                found = found or await self._claims.first_rows(*arguments)
+            found = found or await read()
 
             extra = found[0][len(COLUMNS) :] if found else ()
             replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection, extra)

@@ -25,7 +25,7 @@ from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.private.consumer import Consumer, CoordinatorReconnected
 from reliamq_kafka.wire.private.coordinator import connect_to_coordinator, coordinator_connection, generation_of
-from reliamq_kafka.wire.progress import MAX_CHARACTERS, PartitionProgress, encode
+from reliamq_kafka.wire.progress import MAX_CHARACTERS, encode
 
 __all__ = ["MembershipLost", "OffsetCommitter"]
 
@@ -83,7 +83,6 @@ class OffsetCommitter:
 
         self._max_metadata_length = MAX_CHARACTERS
         self._written: dict[int, tuple[int, str]] = {}
-        self._encoded: dict[int, tuple[tuple[PartitionProgress, int], str]] = {}
         self._waiting: list[asyncio.Future[None]] = []
         self._requested = asyncio.Event()
         # By partition: the last commit that is known to be stored, and later ones that are in doubt.
@@ -233,7 +232,9 @@ class OffsetCommitter:
             for number, window in windows.items()
         }
         versions = {number: window.version for number, window in windows.items()}
-        commits = {number: self._encode(number, state) for number, state in progress.items()}
+        commits = {
+            number: (state.offset, encode(state, self._max_metadata_length)) for number, state in progress.items()
+        }
         changes = [
             (TopicPartition(self._topic, number), OffsetAndMetadata(*commit))
             for number, commit in commits.items()
@@ -253,13 +254,6 @@ class OffsetCommitter:
         for part, _ in changes:
             if self._windows.get(part.partition) is windows[part.partition]:
                 self._expected[part.partition] = {commits[part.partition]}
-
-    def _encode(self, number: int, state: PartitionProgress) -> tuple[int, str]:
-        """Return a partition's offset and metadata. In most commits, they have changed for only one partition."""
-        arguments = state, self._max_metadata_length
-        if number not in self._encoded or self._encoded[number][0] != arguments:
-            self._encoded[number] = arguments, encode(*arguments)
-        return state.offset, self._encoded[number][1]
 
     def _drop_all(self) -> None:
         self._windows.clear()
