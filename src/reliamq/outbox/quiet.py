@@ -6,7 +6,8 @@ notify it, so it polls at the full rate in any of these cases:
 - It is not listening.
 - It has recently been woken and found no row. A notification can precede its commit.
 - The outbox has a row that it cannot claim yet, because of a retry delay or another relay's lease.
-- Within the last hour, it has found a message that was not announced. Slow polling has delayed only that message.
+- Within the last hour, it has found a message that was not announced. It forgets this if a notification follows
+  shortly, because that of a busy producer can be late.
 
 A notification wakes every relay, but one is enough for a light load. So a relay that loses a row to a younger one
 ignores notifications for a while, or until its polls find a row to send. The youngest relay never does, and in a
@@ -31,6 +32,7 @@ from reliamq.spi import OutboxClaims, OutboxRow, Publisher
 __all__ = ["QuietRelay"]
 
 EARLY_NOTIFICATION_SECONDS = 5.0
+LATE_NOTIFICATION_SECONDS = 0.5
 UNANNOUNCED_SECONDS = 3600.0
 MUTED_SECONDS = 30.0
 MUTED_POLL_SECONDS = 0.25
@@ -62,6 +64,7 @@ class QuietRelay(Relay):
         self._expects_rows_until = -inf
         self._unannounced_at = -inf
         self._is_unannounced = False
+        self._unannounced_topic: str | None = None  # while the notification may still come
 
     @property
     def _relies_on_notifications(self) -> bool:
@@ -78,6 +81,16 @@ class QuietRelay(Relay):
 
         if is_woken:
             self._expects_rows_until = time.monotonic() + EARLY_NOTIFICATION_SECONDS
+        if self._unannounced_topic is not None:
+            self._check_for_late_notification(is_woken)
+
+    def _check_for_late_notification(self, is_woken: bool) -> None:
+        if is_woken:
+            self._unannounced_at = -inf
+            self._unannounced_topic = None
+        elif time.monotonic() >= self._unannounced_at + LATE_NOTIFICATION_SECONDS:
+            self._log.info(UNANNOUNCED, self._unannounced_topic, self._poll)
+            self._unannounced_topic = None
 
     async def _wait_quietly(self, wakeup: Wakeup) -> bool:
         """Return True when the relay is woken, and False when it must claim for another reason."""
@@ -122,7 +135,7 @@ class QuietRelay(Relay):
             self._expects_rows_until = -inf
             if is_unannounced and not rows[0].attempts:
                 self._unannounced_at = time.monotonic()
-                self._log.info(UNANNOUNCED, rows[0].message.topic, self._poll)
+                self._unannounced_topic = rows[0].message.topic
         elif isinstance(rows, ClaimedRows) and any(map(self._is_younger, rows.competitors)):
             self._muted_until = time.monotonic() + MUTED_SECONDS
             self._expects_rows_until = -inf

@@ -74,7 +74,22 @@ async def test_polling_is_slow_until_a_message_comes_without_a_notification(post
 
         await polls.assert_fast()
         assert "slow" not in polls
-        assert "was added without a notification" in caplog.text
+        await eventually(lambda: "was added without a notification" in caplog.text)
+
+
+async def test_polling_is_slow_again_after_a_late_notification(postgresql_url, monkeypatch, caplog):
+    """A producer that is short of CPU may notify only after the relay has found its message."""
+    monkeypatch.setattr("reliamq.outbox.quiet.LATE_NOTIFICATION_SECONDS", 3600)
+    shop = Shop(postgresql_url)
+    async with observed(shop) as polls:
+        await polls.wait_until_slow()
+        commit_silently(postgresql_url)
+        await eventually(lambda: shop.handled)
+        await polls.assert_fast()
+
+        await sql(postgresql_url, "NOTIFY reliamq_outbox")
+        await polls.wait_until_slow()
+        assert "was added without a notification" not in caplog.text
 
 
 @pytest.mark.full
