@@ -26,11 +26,13 @@ from reliamq.parts.closing import close_in_time
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
 from reliamq.runtime.priority import has_job_priority, may_wait_for_jobs
 
-__all__ = ["ElasticPool"]
+__all__ = ["ELASTIC_POOL", "ElasticPool"]
 
 logger = logging.getLogger("reliamq.database")
 
 GROWTH_DELAY_SECONDS = 2.0
+ELASTIC_POOL = "reliamq_elastic_pool"
+"""The execution option with which an engine offers its pool's `defer_return`."""
 
 
 class _GreenletQueue(TaskQueue):
@@ -52,10 +54,12 @@ class ElasticPool:
             has been no checkout for two seconds. It then opens one connection at a time, and pauses for as long as that
             took, because connecting costs an overloaded server far more than a query. Only maintenance jobs and work
             of low priority wait for the connection of a job. None means no wait. Only an async engine can have a limit.
+        may_defer_returns: Whether `defer_return` has any effect. It is not for a pool with a `soft_limit`.
     """
 
     def __init__(self, engine: Engine, *, waits_for_server: bool = False) -> None:
         self.soft_limit: int | None = None
+        self.may_defer_returns = False
 
         self._dialect = engine.dialect
         self._waits_for_server = waits_for_server
@@ -63,6 +67,8 @@ class ElasticPool:
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
         self._pending_connects = 0
+        self._waiting_users = 0
+        self._deferred: tuple[PoolProxiedConnection, Callable[[PoolProxiedConnection], None]] | None = None
         self._last_checkout_at = -math.inf
         self._may_connect_at = -math.inf
         self._held_by_jobs: set[ConnectionPoolEntry] = set()
@@ -92,8 +98,39 @@ class ElasticPool:
     def has_idle(self) -> bool:
         return any(not entry.in_use for entry in self._returned_at.copy())
 
+    def defer_return(
+        self, connection: PoolProxiedConnection, give_back: Callable[[PoolProxiedConnection], None]
+    ) -> bool:
+        """Keep the only connection in use for `take_deferred`, unless anyone waits. Return whether it is kept.
+
+        A checkout and a return cost as much as a short statement. `give_back` is called before any other checkout.
+        """
+        if not self.may_defer_returns or self._waiting_users or self._pool.checkedout() > 1:
+            return False
+        self._deferred = connection, give_back
+        return True
+
+    def take_deferred(self) -> PoolProxiedConnection | None:
+        """Return the connection of `defer_return`, if there is one. The caller needs no checkout."""
+        if self._deferred is None:
+            return None
+
+        connection, _ = self._deferred
+        self._deferred = None
+        return connection
+
+    def complete_return(self) -> None:
+        """Give back the connection of `defer_return`, if there is one. Call this in a greenlet."""
+        if self._deferred is not None:
+            connection, give_back = self._deferred
+            self._deferred = None
+            give_back(connection)
+
     async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
         """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
+        if self._deferred is not None:
+            await run_in_greenlet(self.complete_return)
+
         if self._pool is not self._engine.pool:  # the application has called `dispose`
             self._attach()
         elif connections := self._take_idle(seconds, keep):
@@ -132,9 +169,14 @@ class ElasticPool:
             else:
                 await sleep_blocking(seconds)
 
-        if not self._waits_for_server:
-            return run_blocking(self._growth.acquire(check_out))
-        return run_blocking(retry_while_full(lambda: self._growth.acquire(check_out), sleep))
+        self._waiting_users += 1
+        try:
+            self.complete_return()
+            if not self._waits_for_server:
+                return run_blocking(self._growth.acquire(check_out))
+            return run_blocking(retry_while_full(lambda: self._growth.acquire(check_out), sleep))
+        finally:
+            self._waiting_users -= 1
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
         queue = self._job_queue if may_wait_for_jobs() else self._queue

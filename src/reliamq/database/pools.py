@@ -14,9 +14,10 @@ from typing import Protocol
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.elastic_pool import ElasticPool
+from reliamq.database.elastic_pool import ELASTIC_POOL, ElasticPool
 from reliamq.database.engines import open_background_engine, open_engine
 from reliamq.database.replies import on_reply
+from reliamq.database.sqlalchemy_internals import run_in_greenlet
 from reliamq.database.sqlite.configuration import is_in_memory
 from reliamq.runtime.inactivity import note_reply
 from reliamq.runtime.sharing import Shared
@@ -74,9 +75,17 @@ async def open_shrinking_engine(url: str) -> AsyncIterator[AsyncEngine]:
     async with open_engine(url, stays_busy=True) as engine:
         if engine.dialect.name == "sqlite":  # it has only one
             yield engine
-        else:
-            with closing(IdleTimer(ElasticPool(engine.sync_engine))):
+            return
+
+        pool = ElasticPool(engine.sync_engine)
+        pool.may_defer_returns = True
+        engine.update_execution_options(**{ELASTIC_POOL: pool})
+        try:
+            with closing(IdleTimer(pool)):
                 yield engine
+        finally:
+            pool.may_defer_returns = False
+            await run_in_greenlet(pool.complete_return)
 
 
 @dataclass(slots=True)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import anyio
 import pytest
-from sqlalchemy import Engine, make_url, text
+from sqlalchemy import Engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -16,6 +17,7 @@ from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.database.autocommit import Autocommit
 from reliamq.database.autocommit.settings import LOCAL_SETTINGS, SESSION_SETTINGS
+from reliamq.database.pools import open_shrinking_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from tests.support.outbox import Recorder, add, drain
@@ -81,6 +83,65 @@ async def test_a_statement_that_fails_or_is_cancelled_leaves_no_transaction(url:
         await add(engine, ("a", 1))
         with sync_engine.connect() as other:
             assert other.scalar(text("SELECT count(*) FROM reliamq_outbox")) == 1
+
+
+async def test_a_relays_statements_share_a_checkout_until_other_code_needs_the_connection(database: str) -> None:
+    pid = text("SELECT pg_backend_pid()")
+    checkouts = []
+    async with open_shrinking_engine(database) as engine:
+        async with engine.connect() as other:
+            settings = (await other.execute(ALL_SETTINGS)).all()
+        event.listen(engine.sync_engine, "checkout", lambda *_: checkouts.append(1))
+
+        for _ in range(10):
+            async with Autocommit(engine).connect() as single:
+                used = await single.scalar(pid)
+        assert len(checkouts) <= 2  # the timer for idle connections may have taken it back
+
+        async with engine.connect() as other:
+            assert await other.scalar(pid) == used
+            assert (await other.execute(ALL_SETTINGS)).all() == settings
+            transaction = text("SELECT txid_current()")
+            assert await other.scalar(transaction) == await other.scalar(transaction)
+
+        async with Autocommit(engine).connect() as single:
+            await single.scalar(pid)
+        pool = engine.pool
+    assert pool.checkedout() <= 0
+
+
+async def test_a_checkout_that_waits_for_a_full_pool_gets_the_connection_of_a_relay(database: str) -> None:
+    pid = text("SELECT pg_backend_pid()")
+    used = []
+
+    async def wait_for_connection() -> None:
+        async with engine.connect() as other:
+            used.append(await other.scalar(pid))
+
+    async with open_shrinking_engine(database) as engine, AsyncExitStack() as stack:
+        for _ in range(engine.pool.size() - 1):
+            await stack.enter_async_context(engine.connect())
+        async with anyio.create_task_group() as tasks, Autocommit(engine).connect() as single:
+            used.append(await single.scalar(pid))
+            tasks.start_soon(wait_for_connection)
+            await anyio.wait_all_tasks_blocked()
+
+    assert used[0] == used[1]
+
+
+@pytest.mark.parametrize("is_relay", [True, False])
+async def test_a_connection_that_is_lost_between_a_relays_statements_is_replaced(
+    database: str, sync_engine: Engine, is_relay: bool
+) -> None:
+    one = text("SELECT 1")
+    async with open_shrinking_engine(database) as engine:
+        async with Autocommit(engine).connect() as single:
+            await single.scalar(one)
+        with sync_engine.connect() as other:
+            other.execute(text(f"SELECT pg_terminate_backend(pid, 5000) {OTHERS}"))
+
+        async with (Autocommit(engine) if is_relay else engine).connect() as connection:
+            assert await connection.scalar(one) == 1
 
 
 async def test_relays_that_compete_for_single_rows_get_each_of_them_once(engine: AsyncEngine) -> None:

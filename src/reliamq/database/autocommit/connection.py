@@ -16,6 +16,7 @@ from reliamq.database import READING
 from reliamq.database.autocommit.drivers import Query, Translator, fetch
 from reliamq.database.autocommit.settings import APPLY_SESSION_SETTINGS, RESTORE, restore_settings, restoring
 from reliamq.database.connecting.servers import IS_BEHIND_POOLER, leads_to_proxy
+from reliamq.database.elastic_pool import ELASTIC_POOL, ElasticPool
 from reliamq.database.safeguards.pinging import is_relay_checkout
 from reliamq.database.safeguards.replication import UnreplicatedCommit, replicated_commit
 from reliamq.database.sqlalchemy_internals import run_in_greenlet
@@ -66,6 +67,7 @@ class AutocommitConnection:
         self._engine = engine
         self._translator = translator
         self._is_asyncpg = engine.dialect.driver == "asyncpg"
+        self._pool: ElasticPool | None = engine.get_execution_options().get(ELASTIC_POOL)
         self._pooled: PoolProxiedConnection | None = None
         self._has_set_autocommit = False
         self._is_used = False
@@ -74,8 +76,15 @@ class AutocommitConnection:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._pooled is not None:
-            await run_in_greenlet(self._check_in, self._pooled)
+        pooled = self._pooled
+        if pooled is None:
+            return
+
+        # Restoring the session settings tests a connection for its next user. Without them, it would count as fresh
+        if self._pool and pooled.info[RESTORE] and self._pool.defer_return(pooled, self._check_in):
+            self._pooled = None
+        else:
+            await run_in_greenlet(self._check_in, pooled)
 
     async def execute(self, statement: Executable, parameters: Mapping[str, Any] | None = None) -> Found:
         """Run and commit a statement. If the call fails or is cancelled, the statement may have committed.
@@ -95,7 +104,7 @@ class AutocommitConnection:
 
         self._is_used = True
         try:
-            return await self._fetch(await run_in_greenlet(self._check_out, True), query)
+            return await self._fetch(self._take_deferred() or await run_in_greenlet(self._check_out, True), query)
         except DBAPIError as error:
             if not error.connection_invalidated:
                 raise
@@ -140,6 +149,11 @@ class AutocommitConnection:
 
         query = Query(APPLY_SESSION_SETTINGS, [] if self._is_asyncpg else {})
         return restoring(await fetch(pooled.driver_connection, query, has_settings=True, cursors={}))
+
+    def _take_deferred(self) -> PoolProxiedConnection | None:
+        self._pooled = None if self._pool is None else self._pool.take_deferred()
+        self._has_set_autocommit = not self._is_asyncpg  # by its last user
+        return self._pooled
 
     def _check_out(self, skips_ping: bool) -> PoolProxiedConnection:
         engine = self._engine.sync_engine
