@@ -16,6 +16,8 @@ from collections.abc import Collection
 from math import inf
 from typing import Protocol
 
+from reliamq.runtime.ticks import aligned
+
 __all__ = ["HEARTBEAT_SECONDS", "Heartbeats"]
 
 HEARTBEAT_SECONDS = 1.0
@@ -75,7 +77,7 @@ class Heartbeats:
     async def run(self) -> None:
         """Request heartbeats until cancelled."""
         while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
+            await asyncio.sleep(aligned(HEARTBEAT_SECONDS))
             now = time.monotonic()
             self._request_due(now)
 

@@ -16,6 +16,7 @@ from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import IDLE_SECONDS
 from reliamq.runtime.tasks import end_tasks
+from reliamq.runtime.ticks import aligned
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.group_declaration import declare_group
@@ -337,7 +338,7 @@ class Membership(PartitionSupervisor[Partition]):
             seconds = min(IDLE_SECONDS, self._settings.heartbeat_seconds / 5)  # a long wait must mean a frozen process
 
         started_at = time.monotonic()
-        await wait_for_event(self._wakeup, seconds)
+        await wait_for_event(self._wakeup, aligned(seconds))
         if time.monotonic() - started_at > FROZEN_HEARTBEATS * self._settings.heartbeat_seconds:
             self._identity = new_identity()  # so that the attempts that it had begun count as crashes
 

@@ -14,6 +14,7 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.ticks import aligned
 from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
@@ -214,7 +215,7 @@ class Partition:
         interval = min(self._context.settings.ack_timeout_seconds / 4, MAINTENANCE_SECONDS)
         while not self._ended.is_set():
             is_written = self._ledger.is_open and not window.has_ledger_changes
-            await wait_for_event(self._wakeup, interval if is_written else BLOCKED_CHECK_SECONDS)
+            await wait_for_event(self._wakeup, aligned(interval if is_written else BLOCKED_CHECK_SECONDS))
             self._wakeup.clear()
             if self._ended.is_set():
                 return

@@ -11,7 +11,9 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
+from queue import Empty, SimpleQueue
 from types import FrameType
 
 from reliamq.cli.output.terminal import EXIT_ERROR
@@ -123,6 +125,7 @@ class Supervisor(ABC):
         self._children = children
         self._stop_level = 0  # see `SupervisedChild.stop`
         self._exit_code = 0
+        self._signals = SimpleQueue[int]()  # unlike an event, a signal handler may use it
 
     def run(self) -> int:
         """Supervise until a signal or `_abort` has stopped all processes. Return the exit code."""
@@ -144,8 +147,9 @@ class Supervisor(ABC):
                 return
             self._wait()
 
-    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         self._stop_level += 1  # `run` forwards it, so that it also reaches a process that is being started
+        self._signals.put(number)
 
     def _check(self, child: SupervisedChild) -> None:
         """Handle the exit of a child's process, or start its next process when that is due."""
@@ -165,8 +169,12 @@ class Supervisor(ABC):
         self._exit_code = EXIT_ERROR
 
     def _wait(self) -> None:
-        """Wait briefly between two checks."""
-        time.sleep(POLL_SECONDS)
+        """Wait briefly between two checks, or until a signal arrives."""
+        with suppress(Empty):
+            self._signals.get(timeout=self._poll_seconds())
+
+    def _poll_seconds(self) -> float:
+        return POLL_SECONDS
 
     @abstractmethod
     def _start(self, child: SupervisedChild) -> None:

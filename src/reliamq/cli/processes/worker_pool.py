@@ -43,6 +43,8 @@ __all__ = ["WorkerPool", "supervise", "worker_command"]
 logger = logging.getLogger("reliamq.run")
 
 DASHBOARD = "dashboard"
+STEADY_POLL_SECONDS = 0.5
+"""How soon the exit of a process that has run stably is noticed."""
 UNREACHABLE = "could not reach the broker, the database or the schema registry"
 
 
@@ -205,6 +207,12 @@ class WorkerPool(Supervisor):
             if dashboard.stopping_since and time.monotonic() - dashboard.stopping_since > DASHBOARD_STOP_SECONDS:
                 dashboard.kill()
         super()._wait()
+
+    def _poll_seconds(self) -> float:
+        is_steady = not self._stop_level and all(
+            child.process and child.uptime > STABLE_SECONDS for child in self._children
+        )
+        return STEADY_POLL_SECONDS if is_steady else super()._poll_seconds()
 
     def _report_failed_start(self, child: SupervisedChild, error: OSError, delay: float) -> None:
         logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(child), error, delay)
