@@ -25,6 +25,7 @@ class Broker:
     def __init__(self, *, are_lost_together=True):
         self._are_lost_together = are_lost_together
         self.values = {}
+        self.reads = Counter()
         self.writes = Counter()
 
     @asynccontextmanager
@@ -32,6 +33,7 @@ class Broker:
         yield self
 
     async def read(self, groups):
+        self.reads.update(groups)
         return [self.values.get(group, 0) for group in groups]
 
     async def write(self, groups, value):
@@ -47,14 +49,15 @@ async def database(tmp_path):
 
 
 @asynccontextmanager
-async def worker(broker, database):
+async def worker(broker, database, groups=GROUPS):
     """Yield the health of each group. `AUDIT` has no inbox."""
-    components = {group: ComponentHealth(group[1]) for group in GROUPS}
+    components = {group: ComponentHealth(group[1]) for group in groups}
     for health in components.values():
         health.waits.remove(Reason.CONNECTING)
 
     async with CheckpointMonitor(broker, components, database, [BOOKS, MAIL], DatabaseLossReporter()).running():
         await anyio.sleep(2)
+        broker.reads.clear()
         broker.writes.clear()
         yield components
 
@@ -98,3 +101,47 @@ async def test_a_stopping_worker_advances_each_group_that_has_handled_messages(d
         await anyio.sleep(3)
 
     assert broker.writes[AUDIT] == broker.writes[MAIL] == 1
+
+
+@pytest.mark.parametrize(("are_lost_together", "count"), [(True, 2), (False, 3)])
+async def test_an_idle_worker_reads_only_as_many_checkpoints_as_it_needs(database, are_lost_together, count):
+    broker = Broker(are_lost_together=are_lost_together)
+    async with worker(broker, database):
+        await anyio.sleep(50)
+
+        assert list(broker.reads.values()) == [3] * count
+
+
+async def test_an_idle_worker_advances_every_checkpoint_once_a_minute(database):
+    broker = Broker()
+    async with worker(broker, database):
+        await anyio.sleep(135)
+
+        assert broker.writes == dict.fromkeys(GROUPS, 2)
+
+
+@pytest.mark.parametrize("busy_seconds", [0, 5])
+async def test_the_loss_of_a_checkpoint_that_a_stopped_worker_wrote_is_reported(database, caplog, busy_seconds):
+    broker = Broker()
+    async with worker(broker, database) as components:
+        snapshot = dict(broker.values)
+        async with worker(broker, database, groups=[MAIL]):
+            pass
+
+        broker.values = snapshot
+        await handle_messages(components, busy_seconds)
+        await anyio.sleep(30 - busy_seconds)
+
+        assert ["'mail'" in report for report in loss_reports(caplog)] == [True]
+
+
+async def test_after_a_loss_every_checkpoint_is_compared_and_written_at_once(database, caplog):
+    broker = Broker()
+    async with worker(broker, database) as components:
+        broker.values.clear()
+        await handle_messages(components, 3)
+
+        assert broker.values.keys() == set(GROUPS)
+        caplog.clear()
+        await anyio.sleep(120)
+        assert loss_reports(caplog) == []

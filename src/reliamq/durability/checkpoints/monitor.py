@@ -96,7 +96,7 @@ class CheckpointMonitor:
         self._has_read_broker = False
         self._lacks_database = False
         self._checked_at = -inf
-        self._read_all_at = -inf
+        self._periodic_read_at = -inf
         self._failures = DetectorFailures()
         self._outages = DetectorFailures(tolerated=2)
 
@@ -160,7 +160,7 @@ class CheckpointMonitor:
                 pause = IDLE_WRITE_SECONDS
             finally:
                 self._broker = None  # it is closed, so `finish` must not use it
-                self._read_all_at = -inf
+                self._periodic_read_at = -inf
 
             await asyncio.sleep(pause + backoff.longer())
 
@@ -183,7 +183,7 @@ class CheckpointMonitor:
         return any(reason in waits for waits in all_waits for reason in JOINING) and not self._active_groups()
 
     async def _wait_for_activity(self, check_seconds: float) -> None:
-        deadline = self._read_all_at + IDLE_READ_SECONDS
+        deadline = self._periodic_read_at + IDLE_READ_SECONDS
         await asyncio.sleep(aligned(max(BUSY_INTERVAL_SECONDS, min(PAUSE_FACTOR * check_seconds, MAX_PAUSE_SECONDS))))
         while not self._active_groups() and time.monotonic() < deadline:  # noqa: ASYNC110  # keeps the hot path free
             await asyncio.sleep(aligned(min(BUSY_INTERVAL_SECONDS, IDLE_POLL_SECONDS)))
@@ -203,27 +203,23 @@ class CheckpointMonitor:
         activity = {group: component.active_at for group, component in self._components.items()}
         started = time.monotonic()
         self._checked_at = started
-        reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
-        unwatched = set(self._groups) - self._written_by_others(since=self._read_all_at)
+        is_periodic = started >= self._periodic_read_at + IDLE_READ_SECONDS
         suspended = {group for group, health in self._components.items() if health.waits.effect >= Effect.UNSUBSCRIBE}
         active = set(self._active_groups()) - suspended  # a command has deleted their checkpoints
         representative = None if is_last else self._representative(broker, suspended)
         due = ({representative} if active and representative else active) - postponed
         if is_last:
             due |= self._represented - suspended
-        unwatched -= suspended
-        groups = sorted(due | unwatched if reads_all else due)
+        groups = sorted(due | self._idle_groups_to_read(representative, suspended, started) if is_periodic else due)
         stored = dict(zip(groups, await broker.read(groups), strict=True)) if groups else {}
         self._has_read_broker = True
 
+        lost = [group for group, value in stored.items() if value < expected[group]]
+        for group in lost:
+            self._report_broker_loss(group, stored[group], expected[group])
         for group, value in stored.items():
-            if value < expected[group]:
-                self._report_broker_loss(group, value, expected[group])
-                due.add(group)
             self._record_stored(group, value)
-
-            is_stale = started >= self._written_at[group] + IDLE_WRITE_SECONDS
-            if is_stale or self._may_be_missing_in_database(group):
+            if group in lost or self._must_advance(group, started):
                 due.add(group)
 
         if due and not (may_advance and await self._advance(broker, sorted(due))):
@@ -232,8 +228,10 @@ class CheckpointMonitor:
         covered = due | active if representative in due else due
         self._activity |= {group: activity[group] for group in covered}
         self._represented = (self._represented | covered) - due
-        if reads_all:
-            self._read_all_at = started
+        if lost and representative:
+            self._periodic_read_at = -inf  # the next check reads the checkpoints that were lost with these
+        elif is_periodic:
+            self._periodic_read_at = started
         self._failures.discard(KEEP_ON_BROKER)
         self._outages.discard(KEEP_ON_BROKER)
         return True
@@ -249,9 +247,24 @@ class CheckpointMonitor:
         candidates = [group for group in self._groups if group not in suspended]
         return min(candidates, key=lambda group: (group not in self._groups_with_inbox, group), default=None)
 
+    def _idle_groups_to_read(
+        self, representative: GroupKey | None, suspended: set[GroupKey], now: float
+    ) -> set[GroupKey]:
+        """Return the groups of the periodic read. A broker that loses checkpoints together loses the newest first."""
+        unwatched = set(self._groups) - self._written_by_others(since=self._periodic_read_at) - suspended
+        if representative is None or self._periodic_read_at == -inf:
+            return unwatched
+
+        newest = max(sorted(unwatched - {representative}), key=self._expected.__getitem__, default=None)
+        return {group for group in unwatched if group in (representative, newest) or self._must_advance(group, now)}
+
+    def _must_advance(self, group: GroupKey, now: float) -> bool:
+        """Return whether a group needs a new checkpoint, even if it has handled no message."""
+        return now >= self._written_at[group] + IDLE_WRITE_SECONDS or self._may_be_missing_in_database(group)
+
     def _written_by_others(self, since: float) -> set[GroupKey]:
         """Return the groups that another process has checked, or none if this one has just connected."""
-        if self._read_all_at == -inf:
+        if self._periodic_read_at == -inf:
             return set()
         return {group for group, seen_at in self._other_writes.items() if seen_at > since}
 
