@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import Any
 
@@ -38,6 +39,19 @@ MUTED_SECONDS = 30.0
 MUTED_POLL_SECONDS = 0.25
 """How often a relay that ignores notifications polls, in case the younger relay has stopped."""
 UNANNOUNCED = "a message of topic '%s' was added without a notification, so the relay polls every %g s for an hour"
+
+
+@dataclass(slots=True)
+class _UnannouncedMessage:
+    """The latest message that a poll has found before any notification."""
+
+    topic: str
+    claimed_at: float
+    may_be_announced_late: bool = True
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self.claimed_at
 
 
 class QuietRelay(Relay):
@@ -62,13 +76,12 @@ class QuietRelay(Relay):
         self._due_at = inf
         self._muted_until = -inf
         self._expects_rows_until = -inf
-        self._unannounced_at = -inf
-        self._is_unannounced = False
-        self._unannounced_topic: str | None = None  # while the notification may still come
+        self._has_seen_unannounced_rows = False  # in the wait before the next claim
+        self._unannounced: _UnannouncedMessage | None = None
 
     @property
     def _relies_on_notifications(self) -> bool:
-        is_announced = time.monotonic() >= self._unannounced_at + UNANNOUNCED_SECONDS
+        is_announced = self._unannounced is None or self._unannounced.age >= UNANNOUNCED_SECONDS
         return is_announced and self._may_slow_down() and self._health.waits.is_working
 
     async def _wait_for_rows(self, wakeup: Wakeup) -> None:
@@ -81,16 +94,18 @@ class QuietRelay(Relay):
 
         if is_woken:
             self._expects_rows_until = time.monotonic() + EARLY_NOTIFICATION_SECONDS
-        if self._unannounced_topic is not None:
-            self._check_for_late_notification(is_woken)
+        self._check_for_late_notification(is_woken)
 
     def _check_for_late_notification(self, is_woken: bool) -> None:
+        message = self._unannounced
+        if message is None or not message.may_be_announced_late:
+            return
+
         if is_woken:
-            self._unannounced_at = -inf
-            self._unannounced_topic = None
-        elif time.monotonic() >= self._unannounced_at + LATE_NOTIFICATION_SECONDS:
-            self._log.info(UNANNOUNCED, self._unannounced_topic, self._poll)
-            self._unannounced_topic = None
+            self._unannounced = None
+        elif message.age >= LATE_NOTIFICATION_SECONDS:
+            self._log.info(UNANNOUNCED, message.topic, self._poll)
+            message.may_be_announced_late = False
 
     async def _wait_quietly(self, wakeup: Wakeup) -> bool:
         """Return True when the relay is woken, and False when it must claim for another reason."""
@@ -112,7 +127,7 @@ class QuietRelay(Relay):
             if has_rows:  # the notification may be on its way, or the relay of the producer's process may send them
                 self._expects_rows_until = self._peeked_at + POLL_SECONDS
                 is_woken = await wakeup.wait(self._poll)
-                self._is_unannounced = not is_woken and not is_muted
+                self._has_seen_unannounced_rows = not is_woken and not is_muted
                 return is_woken
 
         return await wakeup.wait(self._poll)
@@ -122,9 +137,9 @@ class QuietRelay(Relay):
             return await super()._claim(owner)
 
         previous = self._last_claim
-        is_unannounced = self._is_unannounced
+        is_unannounced = self._has_seen_unannounced_rows
         self._last_claim = ()
-        self._is_unannounced = False
+        self._has_seen_unannounced_rows = False
         if isinstance(previous, ClaimedRows) and previous.is_last:
             return ()
 
@@ -134,8 +149,7 @@ class QuietRelay(Relay):
             self._muted_until = -inf
             self._expects_rows_until = -inf
             if is_unannounced and not rows[0].attempts:
-                self._unannounced_at = time.monotonic()
-                self._unannounced_topic = rows[0].message.topic
+                self._unannounced = _UnannouncedMessage(rows[0].message.topic, time.monotonic())
         elif isinstance(rows, ClaimedRows) and any(map(self._is_younger, rows.competitors)):
             self._muted_until = time.monotonic() + MUTED_SECONDS
             self._expects_rows_until = -inf

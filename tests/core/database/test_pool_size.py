@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant, sync
 from reliamq.backends import open_backend
+from reliamq.database.autocommit import Autocommit
 from reliamq.database.pools import open_shrinking_engine
 from reliamq.logkit import Record
 from reliamq.runtime.log_throttle import LogThrottle
@@ -224,3 +225,23 @@ async def test_a_process_starts_once_the_server_has_room(limited_url, set_limit,
     await set_limit(-1)
 
     assert await starting
+
+
+async def test_a_checkout_that_waits_for_a_full_server_gets_the_only_connection_of_a_relay(limited_url, set_limit):
+    pid = text(PROCESS_ID)
+    await set_limit(1)
+
+    async def read_pid():
+        async with engine.connect() as connection:
+            return await connection.scalar(pid)
+
+    async with open_shrinking_engine(limited_url) as engine:
+        async with Autocommit(engine).connect() as relay:
+            used = await relay.scalar(pid)
+            waiting = asyncio.create_task(read_pid())
+            await asyncio.sleep(0.5)  # the server has refused a second connection
+
+        while not waiting.done():  # a busy relay must not keep the connection for its own statements
+            async with Autocommit(engine).connect() as relay:
+                await relay.scalar(pid)
+        assert await waiting == used

@@ -80,7 +80,8 @@ class AutocommitConnection:
         if pooled is None:
             return
 
-        # Restoring the session settings tests a connection for its next user. Without them, it would count as fresh
+        # The pool does not ping a connection that has just been returned, however long that return was deferred. So
+        # this needs session settings: restoring them for the next user reveals a lost connection, as a ping would.
         if self._pool and pooled.info[RESTORE] and self._pool.defer_return(pooled, self._check_in):
             self._pooled = None
         else:
