@@ -36,8 +36,6 @@ EARLY_NOTIFICATION_SECONDS = 5.0
 LATE_NOTIFICATION_SECONDS = 0.5
 UNANNOUNCED_SECONDS = 3600.0
 MUTED_SECONDS = 30.0
-MUTED_POLL_SECONDS = 0.25
-"""How often a relay that ignores notifications polls, in case the younger relay has stopped."""
 UNANNOUNCED = "a message of topic '%s' was added without a notification, so the relay polls every %g s for an hour"
 
 
@@ -114,8 +112,7 @@ class QuietRelay(Relay):
             if not is_muted and time.monotonic() < self._expects_rows_until:
                 break
 
-            interval = MUTED_POLL_SECONDS if is_muted else POLL_SECONDS
-            if await wakeup.wait(min(self._peeked_at + interval, self._due_at) - time.monotonic()):
+            if await wakeup.wait(min(self._peeked_at + POLL_SECONDS, self._due_at) - time.monotonic()):
                 return True
 
             await self._clean()

@@ -43,6 +43,7 @@ class ConnectionPair:
         consuming: Nothing may be published on it.
         reserved: How many channels its consumers may need.
         is_retired: Whether it takes no more consumers.
+        probed_at: When a probe was last sent.
         served_at: When a probe was last sent that the broker then confirmed, on the monotonic clock.
         answered_at: When a queue last confirmed a probe, however late, or delivered a message.
     """
@@ -56,6 +57,7 @@ class ConnectionPair:
         self.reserved = 0
         self.is_retired = False
         self.opened_at = time.monotonic()
+        self.probed_at = -inf
         self.served_at = -inf
         self.answered_at = -inf
         self._silent_at = -inf

@@ -10,8 +10,10 @@ import asyncio
 import logging
 import time
 from collections.abc import Collection
+from math import inf
 
 from reliamq.runtime.tasks import end_tasks
+from reliamq_rabbitmq.consuming.connections import ConnectionPair
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.wire.channel import PublishResult
 from reliamq_rabbitmq.wire.journal import expired_marker
@@ -20,6 +22,9 @@ __all__ = ["Probe"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 INTERVAL_SECONDS = 5.0
+"""How often a pair of connections is probed."""
+GROUP_INTERVALS = 3
+"""While the probes on its connections are confirmed, each group writes its own only once in this many intervals."""
 TIMEOUT_SECONDS = 5.0
 MAX_WAIT_SECONDS = 60.0
 """A late confirmation shows that the broker is only slow, so a write is not repeated before this."""
@@ -36,6 +41,7 @@ class Probe:
         self._label = label
         self.is_passing = True
         self._failing_since: float | None = None
+        self._probed_at = -inf
 
     @property
     def failing_seconds(self) -> float:
@@ -56,12 +62,27 @@ class Probe:
             await asyncio.sleep(interval - (time.monotonic() - context.pair.opened_at) % interval)
             if self.is_passing and not partitions and context.pair.queues.is_watching:
                 continue  # the owners probe this group's queues, and other groups probe these connections
+            if self.is_passing and self._may_skip(context.pair):
+                continue
+
+            self._probed_at = time.monotonic()
+            context.pair.probed_at = self._probed_at
 
             # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
             if await context.writer.is_blocked():
                 self._pass()
             else:
                 await self._write_marker(context, min(partitions, default=0))
+
+    def _may_skip(self, pair: ConnectionPair) -> bool:
+        """Return whether another group's probe is enough for this interval."""
+
+        def intervals_since(moment: float) -> float:
+            return round((time.monotonic() - moment) / INTERVAL_SECONDS, 0)
+
+        is_probed = intervals_since(pair.probed_at) == 0
+        was_confirmed = intervals_since(pair.served_at) <= 1
+        return is_probed and was_confirmed and intervals_since(self._probed_at) < GROUP_INTERVALS
 
     async def _write_marker(self, context: ConsumerContext, partition: int) -> None:
         started_at = time.monotonic()

@@ -39,6 +39,27 @@ def impatient_probes(monkeypatch):
 
 
 @pytest.mark.full
+async def test_groups_share_probes_until_one_is_not_confirmed(rabbitmq, proxy, monkeypatch, caplog):  # noqa: F811
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 1)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.GROUP_INTERVALS", 600)
+    may_skip = Probe._may_skip
+    skips = []
+
+    def record_skip(probe, pair):
+        skips.append(may_skip(probe, pair))
+        return skips[-1]
+
+    monkeypatch.setattr(Probe, "_may_skip", record_skip)
+    async with consuming(new_backend(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600)):
+        await eventually(lambda: skips.count(True) >= 3 * (len(TOPICS) - 1))
+
+        proxy.freeze()
+        await eventually(lambda: caplog.text.count("not ready") >= len(TOPICS))
+        proxy.heal()
+
+
+@pytest.mark.full
 @pytest.mark.usefixtures("impatient_probes")
 async def test_late_confirmations_cost_no_connection(rabbitmq, proxy, monkeypatch, caplog):  # noqa: F811
     worker = new_backend(rabbitmq, rabbitmq.proxied_url, request_timeout_seconds=5)
