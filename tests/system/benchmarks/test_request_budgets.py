@@ -1,7 +1,8 @@
 """What an idle minute and an order at light load may cost in requests, counted on the wire.
 
 The service is that of the ordinary day, with 30 topics and two workers. A request is one write of a client, so that
-pipelined commands count once. Each budget is less than one request per order above what is needed today.
+pipelined commands count once. Each budget is less than one request per order above what is needed today, which
+`pytest -rP` shows.
 """
 
 import time
@@ -25,8 +26,8 @@ class Requests(NamedTuple):
     broker: float
 
 
-IDLE_MINUTE = {"redis": Requests(1150, 620), "rabbitmq": Requests(1150, 2950), "kafka": Requests(1150, 5600)}
-ORDER = {"redis": Requests(12.8, 6.7), "rabbitmq": Requests(12.8, 6.1), "kafka": Requests(12.8, 8.4)}
+IDLE_MINUTE = {"redis": Requests(1150, 620), "rabbitmq": Requests(1150, 2200), "kafka": Requests(1150, 4500)}
+ORDER = {"redis": Requests(12.8, 6.7), "rabbitmq": Requests(12.8, 5.3), "kafka": Requests(12.8, 7.2)}
 """This includes the background work of the same time, and the producer."""
 
 
@@ -57,6 +58,7 @@ def test_an_idle_minute_and_an_order_stay_within_their_budgets(broker: str, requ
         numbers = service.order_numbers()
         deployment.wait_for_effects(numbers)
 
+    request.node.add_report_section("call", "requests", f"idle minute: {idle}\norder: {order}")
     assert len(numbers) > MINUTE * REAL.rate
     for measured, budget in ((idle, IDLE_MINUTE[broker]), (order, ORDER[broker])):
         assert measured.database <= budget.database, (idle, order)
