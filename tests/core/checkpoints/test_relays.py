@@ -60,7 +60,7 @@ async def test_a_restarted_relay_reports_a_restored_database(tmp_path, caplog):
     database = restorable_database(tmp_path)
     shop = publisher(tmp_path, database=database.url)
     async with shop.running(shop.app.run_relay):
-        await eventually(lambda: sql(shop.database, "SELECT 1 FROM reliamq_lock"))
+        await eventually(lambda: sql(shop.database, f"SELECT 1 FROM reliamq_lock WHERE {IS_CHECKPOINT}"))
         await anyio.to_thread.run_sync(database.snapshot)
         await keep_busy(shop, rounds=2)
     assert not reports(caplog, "database")

@@ -168,9 +168,10 @@ class Heartbeat:
         if is_due and await self._renew(registration, stored):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
                 await watcher.delete(name)
-        elif is_missing and registration.groups:
-            await watcher.refresh()  # for another attempt in the next tick
-            return
+        elif is_missing:
+            await watcher.refresh()  # for another attempt in the next tick, before this process's line expires
+            if registration.groups:
+                return
 
         self.registered = registration
         if not registration.handled_types:  # otherwise a reader could miss both registrations, and skip those types
