@@ -24,9 +24,8 @@ Limits:
 
 - The clock does not wait for sockets, subprocesses or other threads, such as those of `reliamq.sync` and of credential
   providers.
-- A synchronous handler that blocks stops the clock, unless it waits for a `ThreadEvent`.
-- So does a writer in SQLite's busy handler, which it enters after a real timeout in the queue. A synchronous handler
-  that only needs to be slow should therefore call `anyio.from_thread.run_sync(time.sleep, seconds)`.
+- A synchronous handler that blocks stops the clock, unless it waits for a `ThreadEvent`. One that only needs to be
+  slow should therefore call `anyio.from_thread.run_sync(time.sleep, seconds)`.
 - A loop that never waits for a timer, such as endless immediate redeliveries, nearly stops the clock.
 - `datetime.now()`, and so `Message.time`, stays real.
 - Polling still costs processor time. Skip hours or days with `Stage.advance`.
@@ -211,26 +210,31 @@ class _WorkerThreads:
 
     def _track_lock_waits(self) -> None:
         """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""
-        from reliamq.parts._write_lock import WriteLock  # here, so that the plugin loads with earlier releases
+        # Imported here, so that the plugin loads with earlier releases
+        from reliamq.database.sqlite.write_queue import BEGIN_WRITING, QueueingConnection
 
-        request = WriteLock.request
-        locks = weakref.WeakSet[WriteLock]()
+        execute = QueueingConnection.execute
+        writers = weakref.WeakSet()  # the locks of the connections whose latest attempt began a transaction
         mutex = threading.Lock()
 
-        def is_waiting(lock: WriteLock) -> bool:
-            return lock._waiter in threading.enumerate()
-
-        def is_blocked(lock: WriteLock) -> bool:
+        def is_blocked(connection: QueueingConnection) -> bool:
+            """Ignore the order of the queue, because a writer that has waited too long in it can overtake the first."""
             with mutex:
-                return any(other._is_requested and not is_waiting(other) for other in locks) and is_waiting(lock)
+                return any(lock._is_requested and lock._path == connection._lock._path for lock in writers)
 
-        def tracked(lock: WriteLock, seconds: float) -> None:
+        def tracked(connection: QueueingConnection, sql: str, *parameters: object) -> sqlite3.Cursor:
+            if sql != BEGIN_WRITING:
+                return execute(connection, sql, *parameters)
+
             with mutex:
-                locks.add(lock)
-            with self.blocked_while(lambda: is_blocked(lock)):
-                request(lock, seconds)
+                writers.discard(connection._lock)
+            with self.blocked_while(lambda: is_blocked(connection)):
+                cursor = execute(connection, sql, *parameters)
+            with mutex:
+                writers.add(connection._lock)
+            return cursor
 
-        self._patch.setattr(WriteLock, "request", tracked)
+        self._patch.setattr(QueueingConnection, "execute", tracked)
 
     def _track_exit(self, _result: object, connection: aiosqlite.Connection) -> None:
         thread = connection if isinstance(connection, threading.Thread) else connection._thread

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from reliamq import Reliamq
+from reliamq.database import open_engine
 from reliamq.settings import Settings
 from tests.support.local_app import Order, working
 from tests.support.memory_log import MemoryBroker
@@ -71,3 +72,20 @@ async def test_the_clock_advances_while_a_transaction_waits_for_a_sleeping_one(b
         await eventually(lambda: len(finished_at) == 3)
 
     assert finished_at[-1] - finished_at[0] == pytest.approx(10, abs=0.1)
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_the_clock_advances_while_the_first_writer_in_the_queue_waits_for_sqlite(tmp_path) -> None:
+    async def write() -> None:
+        async with open_engine(url) as other, other.begin() as connection:
+            await connection.exec_driver_sql("INSERT INTO orders VALUES (1)")
+
+    url = f"sqlite:///{tmp_path}/database.db"
+    started = time.monotonic()
+    async with open_engine(url) as engine, anyio.create_task_group() as tasks, engine.begin() as holder:
+        await holder.exec_driver_sql("CREATE TABLE orders (number)")
+        (tmp_path / "database.db-lock").unlink()  # as if this transaction had overtaken the queue after a timeout
+        tasks.start_soon(write)
+        await anyio.sleep(5)
+
+    assert time.monotonic() - started == pytest.approx(5, abs=0.1)
