@@ -39,6 +39,7 @@ class RabbitmqCheckpoints:
     """
 
     _are_lost_together = True  # their queues are separate from the messages', so none says more about its own group
+    _min_restore_seconds = 0.1  # a restore restarts the nodes, and a write fails while they are down
 
     def __init__(self, settings: RabbitmqSettings, pool: ChannelPool) -> None:
         self._settings = settings

@@ -93,6 +93,25 @@ async def test_a_loss_of_two_seconds_is_reported_within_a_second(database, caplo
         assert len(loss_reports(caplog)) == 1
 
 
+async def test_a_restore_during_a_reservation_is_reported(database, caplog, monkeypatch):
+    broker = Broker()
+    reserve = database.reserve
+
+    async def reserve_and_restore(*arguments):
+        monkeypatch.setattr(database, "reserve", reserve)
+        broker.values = snapshot
+        return await reserve(*arguments)
+
+    async with worker(broker, database) as components:
+        snapshot = dict(broker.values)
+        await handle_messages(components, 3)
+
+        monkeypatch.setattr(database, "reserve", reserve_and_restore)
+        await handle_messages(components, 2)
+
+        assert len(loss_reports(caplog)) == 1
+
+
 async def test_a_stopping_worker_advances_each_group_that_has_handled_messages(database):
     """The next worker may lack the group that stood for the others."""
     broker = Broker()

@@ -45,8 +45,6 @@ IDLE_WRITE_SECONDS = 60.0
 IDLE_POLL_SECONDS = 0.5
 POLL_SECONDS = 0.2
 SHUTDOWN_SECONDS = 2.0
-SLOW_RESERVATION_SECONDS = 0.1
-"""After a longer reservation, the broker is read again. It may have been restored, and the write would hide that."""
 JOINING_SECONDS = 2.0
 JOINING = (Reason.CONNECTING, Reason.NOT_IN_GROUP)
 
@@ -96,7 +94,7 @@ class CheckpointMonitor:
         self._has_read_broker = False
         self._lacks_database = False
         self._checked_at = -inf
-        self._periodic_read_at = -inf
+        self._periodic_read_at = -inf  # with -inf, the next check reads every checkpoint
         self._failures = DetectorFailures()
         self._outages = DetectorFailures(tolerated=2)
 
@@ -215,9 +213,9 @@ class CheckpointMonitor:
         self._has_read_broker = True
 
         lost = [group for group, value in stored.items() if value < expected[group]]
-        for group in lost:
-            self._report_broker_loss(group, stored[group], expected[group])
         for group, value in stored.items():
+            if group in lost:
+                self._report_broker_loss(group, value, expected[group])
             self._record_stored(group, value)
             if group in lost or self._must_advance(group, started):
                 due.add(group)
@@ -263,7 +261,7 @@ class CheckpointMonitor:
         return now >= self._written_at[group] + IDLE_WRITE_SECONDS or self._may_be_missing_in_database(group)
 
     def _written_by_others(self, since: float) -> set[GroupKey]:
-        """Return the groups that another process has checked, or none if this one has just connected."""
+        """Return the groups that another process has checked, or none if every checkpoint must be read."""
         if self._periodic_read_at == -inf:
             return set()
         return {group for group, seen_at in self._other_writes.items() if seen_at > since}
@@ -305,7 +303,8 @@ class CheckpointMonitor:
             value = max(highest + 1, int(self._local_time() * 1000))
             value += value % 2
 
-        if database is not None and time.monotonic() - started > SLOW_RESERVATION_SECONDS:
+        # The write would hide a restore that happened during the reservation
+        if database is not None and time.monotonic() - started >= getattr(broker, "_min_restore_seconds", 0.0):
             await self._compare_broker(broker, groups)
 
         await broker.write(groups, value)
