@@ -6,16 +6,23 @@ After a sleep, the CPU's caches are cold, so a wakeup costs more than most perio
 from __future__ import annotations
 
 import math
+import os
 import random
 import time
 
-__all__ = ["EARLY_SECONDS", "TICK_SECONDS", "aligned", "seconds_until_turn"]
+__all__ = ["EARLY_SECONDS", "TICK_SECONDS", "aligned", "seconds_until_turn", "tick_clock"]
 
 TICK_SECONDS = 1.0
 EARLY_SECONDS = 0.005
 """How early a timer may fire."""
-PROCESS_OFFSET_SECONDS = random.random()  # noqa: S311  # not for security
-"""Differs between processes, so that the workers of a host do not all wake at once."""
+_RANDOM_OFFSET_SECONDS = random.random()  # noqa: S311  # not for security
+_SECONDS_PER_PROCESS_ID = 0.618
+"""Spreads forked processes, which share the random offset, evenly over a tick."""
+
+
+def tick_clock() -> float:
+    """Return the monotonic time with an offset for each process, so that a host's workers do not all wake at once."""
+    return time.monotonic() - (_RANDOM_OFFSET_SECONDS + os.getpid() * _SECONDS_PER_PROCESS_ID) % TICK_SECONDS
 
 
 def aligned(seconds: float) -> float:
@@ -24,7 +31,7 @@ def aligned(seconds: float) -> float:
     if seconds < step or math.isinf(seconds):
         return seconds
 
-    after_tick = (time.monotonic() + seconds + EARLY_SECONDS - PROCESS_OFFSET_SECONDS) % step - EARLY_SECONDS
+    after_tick = (tick_clock() + seconds + EARLY_SECONDS) % step - EARLY_SECONDS
     return seconds - max(0.0, after_tick)
 
 
@@ -33,8 +40,8 @@ def seconds_until_turn(name: str, interval: float) -> float:
 
     Names are spread over the ticks of a longer interval, so that no batch delays a message for long.
     """
-    phase = PROCESS_OFFSET_SECONDS
+    phase = 0.0
     if ticks := int(interval / TICK_SECONDS):
         interval = ticks * TICK_SECONDS
-        phase += hash(name) % ticks * TICK_SECONDS
-    return interval - (time.monotonic() + EARLY_SECONDS - phase) % interval + EARLY_SECONDS
+        phase = hash(name) % ticks * TICK_SECONDS
+    return interval - (tick_clock() + EARLY_SECONDS - phase) % interval + EARLY_SECONDS

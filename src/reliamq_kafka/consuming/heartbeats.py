@@ -15,7 +15,7 @@ from math import inf
 
 from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.log_throttle import LogThrottle
-from reliamq.runtime.ticks import PROCESS_OFFSET_SECONDS
+from reliamq.runtime.ticks import tick_clock
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.group_consumers import HEARTBEATS_PER_SESSION as MAX_HEARTBEATS_PER_SESSION
 
@@ -58,12 +58,9 @@ class HeartbeatTurns:
     async def wait(self, number: int) -> None:
         """Return at a consumer's next turn, or after an alert."""
         turns = min(self._count(), MAX_TURNS)
-        now = time.monotonic()
-        if turns > 1 and now > self._alerted_at + ALERT_SECONDS:
+        if turns > 1 and time.monotonic() > self._alerted_at + ALERT_SECONDS:
             period = turns * self._interval
-            await wait_for_event(
-                self._alarm, period - (now - PROCESS_OFFSET_SECONDS - number * self._interval) % period
-            )
+            await wait_for_event(self._alarm, period - (tick_clock() - number * self._interval) % period)
 
 
 class HeartbeatPacer:
