@@ -169,6 +169,8 @@ class Heartbeat:
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
                 await watcher.delete(name)
         elif is_missing:
+            if not registration.groups:  # only a worker waits until it is listed
+                self.registered = registration
             await watcher.refresh()  # for another attempt in the next tick, before this process's line expires
             if registration.groups:
                 return
