@@ -60,9 +60,7 @@ class Probe:
             # The probes on one pair of connections wake together, which costs much less than one at a time
             interval = INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5
             await asyncio.sleep(interval - (time.monotonic() - context.pair.opened_at) % interval)
-            if self.is_passing and not partitions and context.pair.queues.is_watching:
-                continue  # the owners probe this group's queues, and other groups probe these connections
-            if self.is_passing and self._may_skip(context.pair):
+            if self._may_skip(context.pair, partitions):
                 continue
 
             self._probed_at = time.monotonic()
@@ -74,8 +72,12 @@ class Probe:
             else:
                 await self._write_marker(context, min(partitions, default=0))
 
-    def _may_skip(self, pair: ConnectionPair) -> bool:
+    def _may_skip(self, pair: ConnectionPair, partitions: Collection[int]) -> bool:
         """Return whether another group's probe is enough for this interval."""
+        if not self.is_passing:
+            return False
+        if not partitions and pair.queues.is_watching:
+            return True  # the owners probe this group's queues, and other groups probe these connections
 
         def intervals_since(moment: float) -> float:
             return round((time.monotonic() - moment) / INTERVAL_SECONDS, 0)

@@ -43,16 +43,15 @@ async def test_groups_share_probes_until_one_is_not_confirmed(rabbitmq, proxy, m
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 1)
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 1)
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.GROUP_INTERVALS", 600)
-    may_skip = Probe._may_skip
-    skips = []
+    probes = count_calls(monkeypatch, Probe, "_write_marker")
 
-    def record_skip(probe, pair):
-        skips.append(may_skip(probe, pair))
-        return skips[-1]
+    async def has_one_probe_per_interval():
+        probes.clear()
+        await asyncio.sleep(3)
+        return 0 < len(probes) <= 4
 
-    monkeypatch.setattr(Probe, "_may_skip", record_skip)
     async with consuming(new_backend(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600)):
-        await eventually(lambda: skips.count(True) >= 3 * (len(TOPICS) - 1))
+        await eventually(has_one_probe_per_interval)
 
         proxy.freeze()
         await eventually(lambda: caplog.text.count("not ready") >= len(TOPICS))

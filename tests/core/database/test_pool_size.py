@@ -3,6 +3,7 @@
 import asyncio
 import uuid
 from contextlib import aclosing
+from unittest.mock import patch
 
 import psycopg
 import pytest
@@ -238,8 +239,9 @@ async def test_a_checkout_that_waits_for_a_full_server_gets_the_only_connection_
     async with open_shrinking_engine(limited_url) as engine:
         async with Autocommit(engine).connect() as relay:
             used = await relay.scalar(pid)
-            waiting = asyncio.create_task(read_pid())
-            await asyncio.sleep(0.5)  # the server has refused a second connection
+            with patch.object(engine.dialect, "connect", wraps=engine.dialect.connect) as connect:
+                waiting = asyncio.create_task(read_pid())
+                await eventually(lambda: connect.called)  # the server refuses this second connection
 
         while not waiting.done():  # a busy relay must not keep the connection for its own statements
             async with Autocommit(engine).connect() as relay:
