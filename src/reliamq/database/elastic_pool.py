@@ -104,6 +104,7 @@ class ElasticPool:
         """Keep the only connection in use for `take_deferred`, unless anyone waits. Return whether it is kept.
 
         A checkout and a return cost as much as a short statement. `give_back` is called before any other checkout.
+        Until then, the connection counts as in use, so `close_idle` keeps it.
         """
         if not self.may_defer_returns or self._waiting_users or self._pool.checkedout() > 1:
             return False
@@ -128,11 +129,10 @@ class ElasticPool:
 
     async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
         """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
-        if self._deferred is not None:
-            await run_in_greenlet(self.complete_return)
-
         if self._pool is not self._engine.pool:  # the application has called `dispose`
             self._attach()
+            if self._deferred is not None:
+                await run_in_greenlet(self.complete_return)
         elif connections := self._take_idle(seconds, keep):
             run = run_in_greenlet if self._dialect.is_async else asyncio.to_thread
             await close_in_time(run(self._close, connections), "an idle database connection")

@@ -247,3 +247,16 @@ async def test_a_checkout_that_waits_for_a_full_server_gets_the_only_connection_
             async with Autocommit(engine).connect() as relay:
                 await relay.scalar(pid)
         assert await waiting == used
+
+
+async def test_the_idle_timer_does_not_make_a_relay_open_a_second_connection(postgresql_url, monkeypatch):
+    monkeypatch.setattr("reliamq.database.pools.IDLE_SECONDS", 0.002)
+    pids = set()
+
+    async with open_shrinking_engine(postgresql_url) as engine:
+        for _ in range(300):
+            async with Autocommit(engine).connect() as relay:
+                pids.add(await relay.scalar(text(PROCESS_ID)))
+            await asyncio.sleep(0.001)
+
+    assert len(pids) == 1
