@@ -15,14 +15,22 @@ __all__ = ["EARLY_SECONDS", "TICK_SECONDS", "aligned", "seconds_until_turn", "ti
 TICK_SECONDS = 1.0
 EARLY_SECONDS = 0.005
 """How early a timer may fire."""
-_RANDOM_OFFSET_SECONDS = random.random()  # noqa: S311  # not for security
-_SECONDS_PER_PROCESS_ID = 0.618
-"""Spreads forked processes, which share the random offset, evenly over a tick."""
+_offset_seconds = 0.0
+
+
+def _choose_offset() -> None:
+    global _offset_seconds
+    _offset_seconds = random.SystemRandom().uniform(0, TICK_SECONDS)
+
+
+_choose_offset()
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_choose_offset)
 
 
 def tick_clock() -> float:
     """Return the monotonic time with an offset for each process, so that a host's workers do not all wake at once."""
-    return time.monotonic() - (_RANDOM_OFFSET_SECONDS + os.getpid() * _SECONDS_PER_PROCESS_ID) % TICK_SECONDS
+    return time.monotonic() - _offset_seconds
 
 
 def aligned(seconds: float) -> float:

@@ -72,6 +72,7 @@ def run_repeatably(main: Callable[[], Coroutine], seed: int, *, can_freeze: bool
         with use_virtual_time(START_TIME), pytest.MonkeyPatch.context() as patch:
             # anyio cancels scopes and tasks in the order of a set, which would depend on their memory addresses.
             patch.setattr(CancelScope, "__hash__", lambda _: 0)
+            patch.setattr("reliamq.runtime.ticks._offset_seconds", random.random())
             with asyncio.Runner(loop_factory=_FreezingLoop if can_freeze else _Loop) as runner:
                 runner.run(main())
     finally:
