@@ -131,8 +131,6 @@ class ElasticPool:
         """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
         if self._pool is not self._engine.pool:  # the application has called `dispose`
             self._attach()
-            if self._deferred is not None:
-                await run_in_greenlet(self.complete_return)
         elif connections := self._take_idle(seconds, keep):
             run = run_in_greenlet if self._dialect.is_async else asyncio.to_thread
             await close_in_time(run(self._close, connections), "an idle database connection")

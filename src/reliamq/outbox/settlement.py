@@ -32,7 +32,7 @@ from reliamq.spi import OutboxRow
 __all__ = ["release_leases", "settle_unchanged"]
 
 
-class Settlement(NamedTuple):
+class SettlementResult(NamedTuple):
     """The result of `settle_unchanged`.
 
     Attributes:
@@ -67,7 +67,7 @@ async def settle_unchanged(
     confirmed: Sequence[OutboxRow],
     *,
     keeps: bool,
-) -> Settlement:
+) -> SettlementResult:
     """Settle a batch without rejections, unless its rows have changed since the claim.
 
     Args:
@@ -81,13 +81,13 @@ async def settle_unchanged(
     leases = {"relay": relay, "buckets": list(buckets)}
     if not confirmed:
         await connection.execute(_release_buckets(tables), leases)
-        return Settlement(is_done=True)
+        return SettlementResult(is_done=True)
 
     in_order = sorted(confirmed, key=lambda row: row.position)
     first = in_order[0]
     last = in_order[-1]
     if any(row.replays != first.replays for row in in_order):
-        return Settlement(is_done=False)
+        return SettlementResult(is_done=False)
 
     parameters = {
         **leases,
@@ -99,7 +99,7 @@ async def settle_unchanged(
         "replays": first.replays,
     }
     is_done, has_later_rows = (await connection.execute(_settlement(tables, keeps), parameters)).one()
-    return Settlement(bool(is_done), has_later_rows)
+    return SettlementResult(bool(is_done), has_later_rows)
 
 
 @cache

@@ -43,15 +43,19 @@ async def test_groups_share_probes_until_one_is_not_confirmed(rabbitmq, proxy, m
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 1)
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 1)
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.GROUP_INTERVALS", 600)
-    probes = count_calls(monkeypatch, Probe, "_write_marker")
+    write_marker = Probe._write_marker
+    events = []
 
-    async def has_one_probe_per_interval():
-        probes.clear()
-        await asyncio.sleep(3)
-        return 0 < len(probes) <= 4
+    async def record_probe(*arguments):
+        events.append("start")
+        await write_marker(*arguments)
+        events.append("end")
+
+    monkeypatch.setattr(Probe, "_write_marker", record_probe)
 
     async with consuming(new_backend(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600)):
-        await eventually(has_one_probe_per_interval)
+        # The groups wake together, so their probes would overlap if each wrote its own
+        await eventually(lambda: events[-8:] == ["start", "end"] * 4)
 
         proxy.freeze()
         await eventually(lambda: caplog.text.count("not ready") >= len(TOPICS))

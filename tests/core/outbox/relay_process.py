@@ -20,7 +20,7 @@ from reliamq.backends import open_backend
 from reliamq.database import open_engine
 from reliamq.outbox import Relay, SqlOutboxStore, store as store_module
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
-from reliamq.outbox.settlement import Settlement
+from reliamq.outbox.settlement import SettlementResult
 from reliamq.spi import CLAIM_BYTES, OutboxRow, Rejection
 
 BEFORE = {"replaying": "DELETE", "settling": "UPDATE reliamq_outbox_lease"}
@@ -47,8 +47,8 @@ async def lease_and_halt(*arguments: Any, take_lease: Any = PostgresqlClaims.lea
     return lease
 
 
-async def finds_changes(*_: object, **__: object) -> Settlement:
-    return Settlement(is_done=False)
+async def finds_changes(*_: object, **__: object) -> SettlementResult:
+    return SettlementResult(is_done=False)
 
 
 class HaltingStore(SqlOutboxStore):

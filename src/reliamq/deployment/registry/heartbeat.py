@@ -168,12 +168,12 @@ class Heartbeat:
         if is_due and await self._renew(registration, stored):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
                 await watcher.delete(name)
-        elif is_missing:
-            if not registration.groups:  # only a worker waits until it is listed
-                self.registered = registration
-            await watcher.refresh()  # for another attempt in the next tick, before this process's line expires
-            if registration.groups:
-                return
+        elif is_missing and registration.groups:  # a worker waits until it is listed
+            await watcher.refresh()  # for another attempt in the next tick
+            return
+        elif is_missing:  # a publisher does not, even if the read fails
+            self.registered = registration
+            await watcher.refresh()  # for another attempt before this process's line expires
 
         self.registered = registration
         if not registration.handled_types:  # otherwise a reader could miss both registrations, and skip those types
