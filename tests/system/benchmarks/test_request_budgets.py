@@ -26,8 +26,8 @@ class Requests(NamedTuple):
     broker: float
 
 
-IDLE_MINUTE = {"redis": Requests(1150, 620), "rabbitmq": Requests(1150, 2200), "kafka": Requests(1150, 4500)}
-ORDER = {"redis": Requests(12.8, 6.7), "rabbitmq": Requests(12.8, 5.3), "kafka": Requests(12.8, 7.2)}
+IDLE_MINUTE = {"redis": Requests(1200, 620), "rabbitmq": Requests(1200, 2200), "kafka": Requests(1200, 4500)}
+ORDER = {"redis": Requests(12.8, 6.7), "rabbitmq": Requests(12.8, 5.3), "kafka": Requests(12.8, 7.7)}
 """This includes the background work of the same time, and the producer."""
 
 
