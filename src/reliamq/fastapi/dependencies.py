@@ -15,9 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.datastructures import State
 
 from reliamq import web
-from reliamq.fastapi.parameters import find_other_session
 from reliamq.handlers.connections import CONNECTIONS, require_connection_name
-from reliamq.handlers.functions import label_of
 from reliamq.handlers.sessions import session_base
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
@@ -36,27 +34,13 @@ __all__ = [
 
 
 async def get_session(request: HTTPConnection) -> AsyncIterator[AsyncSession]:
-    _refuse_other_sessions(request)
     async with resources_for(request).transaction(request) as session:
         yield session
 
 
 async def get_sync_session(request: HTTPConnection) -> AsyncIterator[orm.Session]:
-    _refuse_other_sessions(request)
     async with resources_for(request).sync_transaction(request) as session:
         yield session
-
-
-def _refuse_other_sessions(request: HTTPConnection) -> None:
-    if not resources_for(request).has_sessionmaker:
-        return
-
-    if (other := find_other_session(request.scope["endpoint"], (get_session, get_sync_session))) is not None:
-        raise ConfigurationError(
-            f"the request gets one session from reliamq and another from {label_of(other)}, so changes to that one's "
-            "objects, such as the current user, would not be committed; use session_of in its place, or use only that "
-            "session, with outbox.add before its commit"
-        )
 
 
 Session: TypeAlias = Annotated[AsyncSession, Depends(get_session, scope="function")]

@@ -49,11 +49,6 @@ class RequestResources:
         self._factories = Internals(app).session_factories
         self._resolve_tenant = tenant
 
-    @property
-    def has_sessionmaker(self) -> bool:
-        """Whether the application has called `use_sessions`."""
-        return bool(self._factories)
-
     async def tenant_of(self, request: Any) -> str | None:
         """Return the name of the request's tenant, or None if no `tenant` function was given."""
         name = None if self._resolve_tenant is None else self._resolve_tenant(request)

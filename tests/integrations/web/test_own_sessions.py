@@ -76,25 +76,16 @@ async def test_litestar_provides_the_applications_session(shop):
     assert shop.names() == ["a"]
 
 
-async def test_a_request_cannot_mix_reliamqs_session_with_another_of_the_application(shop):
+async def test_a_request_cannot_mix_reliamqs_session_with_a_scoped_session(shop):
     api = fastapi.FastAPI()
     attach(api, shop.app, relay="apart")
-
-    def get_db(): ...
-    def current_user(session: Annotated[Session, fastapi.Depends(get_db)]): ...
-
-    @api.post("/mixed")
-    def mixed(outbox: SyncOutbox, user: Annotated[object, fastapi.Depends(current_user)]): ...
 
     @api.post("/plain")
     def plain(outbox: SyncOutbox): ...
 
     shop.app.use_sessions(scoped_session(shop.maker))
-    with TestClient(api) as client:
-        with pytest.raises(ConfigurationError, match=r"another from .*get_db"):
-            client.post("/mixed")
-        with pytest.raises(ConfigurationError, match="use only the scoped session"):
-            client.post("/plain")
+    with TestClient(api) as client, pytest.raises(ConfigurationError, match="use only the scoped session"):
+        client.post("/plain")
 
 
 @pytest.fixture
