@@ -105,15 +105,21 @@ release-check: install-servers
 
 CORE_TESTS := $(addprefix tests/,core/app core/consuming core/parts core/publishing core/topics backends/embedded integrations/cli)
 
-# Runs the core tests and those of Kafka with the oldest dependencies that pyproject.toml allows, and that have a
-# wheel for this Python. nkeys has none at all.
+# Runs the core tests and those of Kafka, Redis and the web frameworks with the oldest dependencies that pyproject.toml
+# allows, and that have a wheel for this Python. nkeys has none at all. The development tools upgrade some of them, so
+# all but pytest are installed again. The last run has the oldest FastAPI that supports reliamq's request sessions.
+OLDEST_TESTS := $(addprefix tests/,core/sessions core/settings backends/kafka backends/redis integrations/web)
 OLDEST := build/oldest
 oldest: install-servers
 	$(PYTHON) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/python -m pip install $(PIP_OPTIONS) uv
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct --only-binary :all: --no-binary nkeys -e '.[all]'
+	$(OLDEST)/bin/uv pip freeze --quiet --python $(OLDEST) --exclude-editable --exclude pytest > $(OLDEST)/floors.txt
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) -e '.[dev]'
-	$(OLDEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) tests/backends/kafka
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --compile-bytecode --no-deps --requirement $(OLDEST)/floors.txt
+	$(OLDEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) $(OLDEST_TESTS)
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) fastapi==0.123.0
+	$(OLDEST)/bin/$(PYTEST) --tier test tests/integrations/web
 
 # The tests of the code that patches a dependency, or uses its private names.
 PATCH_TESTS := $(addprefix tests/,core/database core/native core/pools core/idempotency/test_fence.py \

@@ -1,7 +1,8 @@
 """Finds the installed backend for the scheme of a URL, such as `kafka://`.
 
 Each backend is a plugin. Usually only the required plugin is loaded, so that a broken plugin does not affect the
-others. An unknown scheme, a missing package and a broken plugin raise different errors, each of which says what to do.
+others. An unknown scheme, a missing or outdated package and a broken plugin raise different errors, each of which says
+what to do.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from importlib.metadata import EntryPoint, entry_points
 
 import pluggy
 
+from reliamq.runtime.requirements import OutdatedLibrary, explain_outdated, warn_about_versions
 from reliamq.spi import (
     ENTRY_POINT_GROUP,
     Backend,
@@ -42,7 +44,7 @@ class InstalledBackend:
         distribution: The Python package that contains it.
         schemes: Its URL schemes, each with its capabilities.
         fault: Why the backend cannot be used, or None if it can.
-        extra_missing: Whether the only problem is a package that is not installed.
+        extra_missing: Whether the only problem is a package that is not installed, or is too old.
     """
 
     name: str
@@ -61,7 +63,7 @@ def open_backend(url: str, sections: Mapping[str, Mapping[str, object]] | None =
 
     Raises:
         UnknownScheme: No installed backend supports the scheme.
-        MissingExtra: The backend's client library is not installed.
+        MissingExtra: The backend's client library is not installed, or is too old.
         BrokenPlugin: The backend cannot be loaded.
         ConfigurationError: The URL is invalid, or a section names a backend that is not installed.
     """
@@ -126,6 +128,7 @@ def _resolve(
 
     _check_sections(sections)
     point, plugins = _plugin_for(scheme.lower())
+    warn_about_versions(point.name)
     return point, plugins, dict(sections.get(point.name, {}))
 
 
@@ -169,8 +172,10 @@ def _plugin_for(scheme: str) -> tuple[EntryPoint, pluggy.PluginManager]:
         try:
             plugins = _load(point)
             schemes = _schemes(point.name, plugins)
-        except ConfigurationError:  # a broken plugin has no schemes, so the error lists its name
-            known.append(point.name)
+        except ConfigurationError:
+            if scheme.partition("+")[0] in (point.name, f"{point.name}s"):  # such as rediss or redis+sentinel
+                raise
+            known.append(point.name)  # a broken plugin has no schemes, so the error lists its name
             continue
         if scheme in schemes:
             return point, plugins
@@ -193,14 +198,17 @@ def _load(point: EntryPoint) -> pluggy.PluginManager:
     """Import a plugin and return its hooks.
 
     Raises:
-        MissingExtra: A package that the plugin imports is not installed.
+        MissingExtra: A package that the plugin imports is not installed, or is too old.
         BrokenPlugin: The plugin is invalid.
     """
     plugins = pluggy.PluginManager("reliamq")
     plugins.add_hookspecs(BackendHooks)
     try:
-        plugins.register(point.load(), name=point.name)
+        with explain_outdated(point.name):
+            plugins.register(point.load(), name=point.name)
         plugins.check_pending()  # otherwise pluggy silently accepts a misspelled hook
+    except OutdatedLibrary:
+        raise
     except ModuleNotFoundError as error:
         missing = error.name or str(error)
         if missing.partition(".")[0] == point.module.partition(".")[0]:

@@ -4,7 +4,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from typing import Annotated, Any
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -21,7 +21,7 @@ with requires_extra("litestar"):
     from litestar import Litestar, Request
     from litestar.config.app import AppConfig
     from litestar.datastructures import State
-    from litestar.di import NamedDependency, Provide
+    from litestar.di import Provide
     from litestar.plugins import InitPlugin
     from litestar.types import ASGIApp
 
@@ -161,9 +161,10 @@ def _add_exit_stack(request: Any) -> AsyncExitStack:
     return stack
 
 
-async def _provide_outbox(session: NamedDependency[AsyncSession]) -> Outbox:
+# Litestar warns about a dependency without `Annotated`, but its own `NamedDependency` needs version 2.23
+async def _provide_outbox(session: Annotated[AsyncSession, "dependency"]) -> Outbox:
     return Outbox(session)
 
 
-async def _provide_sync_outbox(sync_session: NamedDependency[Session]) -> SyncOutbox:
+async def _provide_sync_outbox(sync_session: Annotated[Session, "dependency"]) -> SyncOutbox:
     return SyncOutbox(sync_session)

@@ -23,6 +23,7 @@ from reliamq.database.sqlite.configuration import BUSY_SECONDS, wait_for_writers
 from reliamq.database.sqlite.threaded import ConnectionThreads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
+from reliamq.runtime.requirements import warn_about_versions
 from reliamq.spi import MissingExtra
 from reliamq.spi.arguments import check_whole_number
 
@@ -33,6 +34,8 @@ DEFAULT_POOL_SIZE = 15
 MAX_IDLE_CONNECTIONS = 5
 _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 """The reliamq extra that installs the drivers for each database."""
+_DRIVER_PACKAGES = {"psycopg": "psycopg[binary]", "asyncpg": "asyncpg"}
+"""Installed by name, because the extra `postgres` has both."""
 _SERVER_SETUP = (
     detect_lost_servers,
     set_ping_policy,
@@ -116,6 +119,9 @@ def _create(text: str, sqlite_options: dict[str, Any], stays_busy: bool, pool_si
     """Create an engine. `sqlite_options` are its arguments for a SQLite file."""
     check_whole_number("pool_size", pool_size, least=1)
     url = read_url(text, is_async=is_async)
+    driver = url.get_driver_name().removesuffix("_async")
+    if (extra := _EXTRAS.get(url.get_backend_name())) is not None:
+        warn_about_versions(extra, driver)
 
     # An instrumentation may have replaced these functions since this module was imported
     factory: Any = sqlalchemy.ext.asyncio.create_async_engine if is_async else sqlalchemy.create_engine
@@ -138,5 +144,5 @@ def _create(text: str, sqlite_options: dict[str, Any], stays_busy: bool, pool_si
         wait_for_writers(getattr(engine, "sync_engine", engine))
         return engine
     except ModuleNotFoundError as error:
-        extra = _EXTRAS.get(url.get_backend_name(), "all")
-        raise MissingExtra(url.get_backend_name(), error.name or "", f"pip install 'reliamq[{extra}]'") from error
+        package = _DRIVER_PACKAGES.get(driver, f"reliamq[{extra or 'all'}]")
+        raise MissingExtra(url.get_backend_name(), error.name or "", f"pip install '{package}'") from error

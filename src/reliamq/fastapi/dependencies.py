@@ -2,12 +2,13 @@
 
 By default, FastAPI runs the exit code of a dependency after it has sent the response, so a client would get a 200 even
 if the commit failed. The sessions therefore have `scope="function"`. Their dependency functions are not exported,
-because they could be used without that scope.
+because they could be used without that scope. On an older FastAPI, declaring an endpoint with one of them fails.
 """
 
 from collections.abc import AsyncIterator, Callable
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, NoReturn, TypeAlias
 
+import fastapi
 from fastapi import Depends
 from fastapi.requests import HTTPConnection
 from sqlalchemy import orm
@@ -17,6 +18,7 @@ from starlette.datastructures import State
 from reliamq import web
 from reliamq.handlers.connections import CONNECTIONS, require_connection_name
 from reliamq.handlers.sessions import session_base
+from reliamq.runtime.requirements import release_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.starlette import resources_for
@@ -32,6 +34,33 @@ __all__ = [
     "session_of",
 ]
 
+TRANSACTIONS_SINCE = "0.123"
+"""Before 0.121, FastAPI has no `scope`. Before 0.123, it runs a dependency a second time under `Security(scopes=…)`."""
+
+
+class OnlyForHandlers:
+    """Replaces a dependency on an old FastAPI. It fails when FastAPI reads its signature to declare an endpoint."""
+
+    def __init__(self, dependency: Callable[..., Any]) -> None:
+        self.dependency = dependency
+
+    def __call__(self) -> NoReturn:
+        raise ConfigurationError(
+            "in an endpoint, reliamq's Session, SyncSession, Outbox, SyncOutbox, session_of and native_connection need "
+            f"FastAPI {TRANSACTIONS_SINCE} or newer, but {fastapi.__version__} is installed, which could respond "
+            "before the commit or give a request two transactions; use your own session and call reliamq.outbox.add "
+            f"before its commit, or run: pip install 'fastapi>={TRANSACTIONS_SINCE}'"
+        )
+
+    __signature__ = property(__call__)
+
+
+def _before_response(dependency: Callable[..., Any]) -> Any:
+    """Declare a dependency that runs once in a request, and exits before the response is sent."""
+    if release_of(fastapi.__version__) < release_of(TRANSACTIONS_SINCE):
+        return Depends(OnlyForHandlers(dependency))
+    return Depends(dependency, scope="function")
+
 
 async def get_session(request: HTTPConnection) -> AsyncIterator[AsyncSession]:
     async with resources_for(request).transaction(request) as session:
@@ -43,12 +72,12 @@ async def get_sync_session(request: HTTPConnection) -> AsyncIterator[orm.Session
         yield session
 
 
-Session: TypeAlias = Annotated[AsyncSession, Depends(get_session, scope="function")]
+Session: TypeAlias = Annotated[AsyncSession, _before_response(get_session)]
 """The request's transaction. It commits before the response is sent; if the commit fails, the client gets a 500.
 
 Any exception, including `HTTPException`, rolls it back. Returning a response commits it, whatever the status code.
 """
-SyncSession: TypeAlias = Annotated[orm.Session, Depends(get_sync_session, scope="function")]
+SyncSession: TypeAlias = Annotated[orm.Session, _before_response(get_sync_session)]
 """Like `Session`, but for a plain `def`."""
 
 
@@ -78,7 +107,7 @@ def session_of(session_class: type) -> Any:
     def get_sync(session: SyncSession) -> object:
         return check(session)
 
-    return Depends(get_async if base is AsyncSession else get_sync, scope="function")
+    return _before_response(get_async if base is AsyncSession else get_sync)
 
 
 def _connection_dependency(connection_class: str) -> Callable[..., Any]:
@@ -104,7 +133,7 @@ def native_connection(connection: type) -> Any:
         ConfigurationError: `connection` is not one of these classes.
     """
     name = require_connection_name("native_connection: connection", connection)
-    return Depends(GET_CONNECTION[name], scope="function")
+    return _before_response(GET_CONNECTION[name])
 
 
 async def get_outbox(session: Session) -> web.Outbox:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import replace
+from copy import copy
 from typing import Annotated, Any, get_args, get_origin
 
 from fastapi.params import Depends
@@ -23,5 +23,6 @@ def find_depends(parameter: inspect.Parameter) -> Depends | None:
     parameter_type, *metadata = type_and_metadata(parameter)
     depends = next((item for item in reversed(metadata) if isinstance(item, Depends)), None)
     if depends is not None and depends.dependency is None:  # `Depends()` calls the parameter's type
-        return replace(depends, dependency=parameter_type)
+        depends = copy(depends)
+        object.__setattr__(depends, "dependency", parameter_type)  # only newer versions of FastAPI have a dataclass
     return depends

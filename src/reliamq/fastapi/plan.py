@@ -13,7 +13,14 @@ from typing import Any
 
 from pydantic.fields import FieldInfo
 
-from reliamq.fastapi.dependencies import GET_CONNECTION, get_publisher, get_session, get_state, get_sync_session
+from reliamq.fastapi.dependencies import (
+    GET_CONNECTION,
+    OnlyForHandlers,
+    get_publisher,
+    get_session,
+    get_state,
+    get_sync_session,
+)
 from reliamq.fastapi.limits import ConcurrencyLimit, limit_for
 from reliamq.fastapi.parameters import find_depends, type_and_metadata
 from reliamq.handlers.functions import label_of
@@ -78,7 +85,10 @@ class DependencyPlan:
     def _add(self, depends: Any, limit: ConcurrencyLimit | None) -> int:
         """Add the steps for a dependency, and return the index of the step that produces its value."""
         original = depends.dependency
-        if depends.scope == "lifespan":
+        if isinstance(original, OnlyForHandlers):
+            original = original.dependency
+
+        if getattr(depends, "scope", None) == "lifespan":  # older versions of FastAPI have no scopes
             raise self._error(original, 'which has scope="lifespan"; yield it in the lifespan, and use LifespanState')
         if depends.use_cache and original in self._cached:
             return self._cached[original]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
-from redis.exceptions import AskError, ClusterDownError, ResponseError, TryAgainError
+from redis.exceptions import ResponseError
 
 from reliamq.spi import BrokerUnavailable
-from reliamq_redis.wire.errors import may_have_moved
+from reliamq_redis.wire.errors import is_slot_unavailable, may_have_moved
 from reliamq_redis.wire.servers import Address, Servers
 
 __all__ = ["Inspector"]
@@ -32,7 +32,7 @@ class Inspector:
         try:
             return await request
         except ResponseError as error:
-            if may_have_moved(error) and not isinstance(error, AskError | ClusterDownError | TryAgainError):
+            if may_have_moved(error) and not is_slot_unavailable(error):
                 self._servers.invalidate()
                 raise
             return None

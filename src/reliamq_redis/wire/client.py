@@ -6,6 +6,7 @@ private API is in this module, and is covered by `tests/backends/redis/test_clie
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,11 +17,11 @@ from redis.asyncio import Connection, ConnectionPool, Redis, SSLConnection
 from redis.asyncio.retry import Retry as ClientRetry
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
-from redis.maint_notifications import MaintNotificationsConfig
 
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.credentials import CredentialSource
 from reliamq.runtime.inactivity import note_reply
+from reliamq.runtime.requirements import refuse_outdated
 from reliamq.runtime.transports import abort_transport
 from reliamq_redis.settings import RedisSettings
 
@@ -29,6 +30,11 @@ __all__ = ["Address", "close_clients", "make_client"]
 Address = tuple[str, int]
 MAX_CONNECTIONS = 1_000_000
 """No limit, because the pool would raise an error instead of waiting. Its users limit their own concurrency."""
+KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+"""The defaults of redis-py 8. Each platform has only some of these options."""
+
+# An older client can be imported too, and would fail only when it connects
+refuse_outdated("redis")
 
 
 def make_client(
@@ -36,19 +42,23 @@ def make_client(
 ) -> Redis:
     """Create a client without connecting. If `context` is None, it does not use TLS."""
     secret = settings.password
+    keepalive = {getattr(socket, name): value for name, value in KEEPALIVE_OPTIONS.items() if hasattr(socket, name)}
     options: dict[str, Any] = {
         "connection_class": _Connection,
         "client_name": "reliamq",
-        "driver_info": None,  # CLIENT SETINFO would cost each connection a round trip
         "db": settings.database,
         "socket_connect_timeout": settings.request_timeout_seconds,
         "socket_timeout": None,  # each request has its own timeout
+        "socket_keepalive": True,
+        "socket_keepalive_options": keepalive,
         "retry": ClientRetry(NoBackoff(), 0),
-        # With maintenance notifications enabled, redis-py reuses idle connections without checking that they are open
-        "maint_notifications_config": MaintNotificationsConfig(enabled=False),
+        # With RESP3, the form of a parsed reply depends on the version of redis-py. It would also enable maintenance
+        # notifications, with which redis-py reuses idle connections without checking that they are open
+        "protocol": 2,
     }
     if secret is not None:
-        options |= {"username": settings.username, "password": secret.get_secret_value()}
+        # Without a user name, a server that needs no password would reject `AUTH`
+        options |= {"username": settings.username or "default", "password": secret.get_secret_value()}
     elif (source := settings.credential_source) is not None:
         options["redis_connect_func"] = partial(_log_in, source, settings.username, is_sentinel)
     if context is not None:
@@ -78,6 +88,16 @@ async def _log_in(source: CredentialSource, username: str | None, is_sentinel: b
 
 class _Connection(Connection):
     """Restarts the inactivity timeouts at each step of the handshake, which takes several round trips."""
+
+    can_read = getattr(Connection, "can_read", None) or Connection.can_read_destructive  # its name before redis-py 8
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+
+        # CLIENT SETINFO would cost each connection a round trip. No argument turns it off in all versions of redis-py
+        self.driver_info = None
+        self.lib_name = None
+        self.lib_version = None
 
     async def send_command(self, *args: Any, **kwargs: Any) -> None:
         note_reply()

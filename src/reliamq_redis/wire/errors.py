@@ -27,6 +27,7 @@ __all__ = [
     "is_permanent",
     "is_permission_error",
     "is_replica_error",
+    "is_slot_unavailable",
     "may_have_moved",
     "not_permitted",
     "reject_refused",
@@ -75,6 +76,11 @@ def _error_code(error: BaseException) -> str:
 def is_replica_error(error: BaseException) -> bool:
     """Return whether a replica rejected a command that only a primary accepts."""
     return _error_code(error) == "READONLY" or WAIT_ON_REPLICA in str(error)
+
+
+def is_slot_unavailable(error: BaseException) -> bool:
+    """Return whether a Cluster is down, or is migrating the key's hash slot."""
+    return _error_code(error) in ("ASK", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN")
 
 
 def may_have_moved(error: BaseException) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import uuid
 import warnings
+from pathlib import Path
 
 import anyio
 import anyio.lowlevel
@@ -14,6 +15,7 @@ import pytest
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.servers import Servers, open_servers
+from tests.support.servers.own_redis import OwnServer
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
@@ -104,3 +106,16 @@ async def test_a_cancelled_close_still_closes_the_connections_to_all_nodes(serve
         await closing
     del pool
     gc.collect()  # an open connection emits a warning, which fails the test
+
+
+@pytest.mark.server
+async def test_the_handshake_is_the_same_with_every_client_version(tmp_path: Path) -> None:
+    """The server needs no password, and must accept a URL that has one."""
+    server = OwnServer(tmp_path / "server", "redis")
+    try:
+        async with open_servers(read_settings(f"redis://:unneeded@127.0.0.1:{server.port}", {})) as pool:
+            client = await pool.call("", "CLIENT INFO")
+    finally:
+        server.process.kill()
+
+    assert (client["name"], client["resp"], client["lib-name"]) == ("reliamq", "2", "")

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from redis.exceptions import ResponseError
+from redis.exceptions import MasterDownError, ResponseError, TryAgainError
 
 from reliamq.spi import RejectionReason
-from reliamq_redis.wire.errors import is_permission_error, may_have_moved, rejection_reason
+from reliamq_redis.wire.errors import is_permission_error, is_slot_unavailable, may_have_moved, rejection_reason
 
 REDIS_6 = "@user_script: 19: -"
 CALL = "Error running script (call to f_0123abcd): @user_script:4: @user_script: 4: -"
@@ -27,3 +27,12 @@ def test_script_errors_are_classified_with_any_prefix(prefix: str) -> None:
     assert is_permission_error(
         ResponseError(prefix + "The user executing the script can't run this command or subcommand")
     )
+
+
+def test_cluster_errors_are_classified_with_and_without_their_own_classes() -> None:
+    """The standalone client of redis-py 5 raises `ResponseError` for all of them."""
+    texts = ("ASK 1 127.0.0.1:7000", "CLUSTERDOWN Hash slot not served", "TRYAGAIN Multiple keys request")
+    for error in (*map(ResponseError, texts), MasterDownError("Link is down"), TryAgainError("Multiple keys request")):
+        assert may_have_moved(error)
+        assert is_slot_unavailable(error)
+    assert not is_slot_unavailable(ResponseError("MOVED 1 127.0.0.1:7000"))

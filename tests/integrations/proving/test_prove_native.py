@@ -64,4 +64,4 @@ def test_a_driver_that_is_not_installed_is_reported(postgresql_url: str, tmp_pat
     )
 
     assert done.returncode == 2
-    assert "pip install 'reliamq[postgres]'" in " ".join(done.stderr.split())
+    assert "pip install 'asyncpg'" in " ".join(done.stderr.split())

@@ -11,8 +11,6 @@ import httpx
 import litestar
 import starlette.applications
 import starlette.exceptions
-from litestar.di import NamedDependency
-from litestar.params import FromPath
 from pydantic import BaseModel
 from sqlalchemy import Column, Integer, MetaData, Table, UniqueConstraint, insert, orm, text
 from sqlalchemy.exc import DBAPIError
@@ -22,9 +20,11 @@ from starlette.routing import Route
 
 import reliamq.fastapi
 import reliamq.starlette
+import reliamq.sync
 from reliamq import Reliamq, Topic
 from reliamq.litestar import ReliamqPlugin
 from reliamq.web import Outbox, Publisher, SyncOutbox
+from tests.integrations.web.versions import HAS_REQUEST_SESSIONS, FromPath, NamedDependency
 
 
 class Placed(BaseModel):
@@ -82,13 +82,22 @@ def in_fastapi(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
     refusal = fastapi.HTTPException(409)
     reliamq.fastapi.attach(api, shop.app, **options)
 
-    @api.post("/async/{number}/{end}")
     async def in_task(number: int, end: str, session: reliamq.fastapi.Session, outbox: reliamq.fastapi.Outbox) -> Any:
         return Response(status_code=await session.run_sync(shop.store, outbox, number, end, refusal))
 
-    @api.post("/plain/{number}/{end}")
     def plain(number: int, end: str, session: reliamq.fastapi.SyncSession, outbox: reliamq.fastapi.SyncOutbox) -> Any:
         return Response(status_code=shop.store(session, outbox, number, end, refusal))
+
+    async def in_task_with_block(number: int, end: str) -> Any:
+        async with shop.app.transaction() as session:
+            return await in_task(number, end, session, Outbox(session))
+
+    def plain_with_block(number: int, end: str) -> Any:
+        with reliamq.sync.transaction(shop.app) as session:
+            return plain(number, end, session, SyncOutbox(session))
+
+    api.post("/async/{number}/{end}")(in_task if HAS_REQUEST_SESSIONS else in_task_with_block)
+    api.post("/plain/{number}/{end}")(plain if HAS_REQUEST_SESSIONS else plain_with_block)
 
     @api.post("/publish/{number}")
     async def publish(number: int, publisher: reliamq.fastapi.Publisher) -> str:

@@ -14,7 +14,7 @@ import litestar
 import pytest
 import uvicorn
 from fastapi import BackgroundTasks, FastAPI, Security
-from litestar.di import NamedDependency, Provide
+from litestar.di import Provide
 from litestar.exceptions import NotAuthorizedException
 from sqlalchemy import func, insert, select, text
 from sqlalchemy.exc import InvalidRequestError
@@ -27,6 +27,7 @@ from reliamq.litestar import ReliamqPlugin
 from reliamq.settings import TableSettings
 from reliamq.testing import run
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop, orders_table
+from tests.integrations.web.versions import NamedDependency, needs_request_sessions
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -151,6 +152,7 @@ async def test_a_transaction_block_may_commit_and_continue(app: Reliamq) -> None
         assert await stored(app) == (2, 0)
 
 
+@needs_request_sessions
 async def test_misuse_that_would_lose_a_message_raises_an_error(app: Reliamq) -> None:
     api = FastAPI()
     topic = app.topic("orders", Placed)
@@ -178,6 +180,7 @@ async def test_misuse_that_would_lose_a_message_raises_an_error(app: Reliamq) ->
         await fails("/late", InvalidRequestError, "permanently closed")
 
 
+@needs_request_sessions
 async def test_a_dependency_with_security_scopes_is_in_the_transaction_of_its_request(app: Reliamq) -> None:
     """FastAPI before 0.123 would open a second transaction."""
     shop = make_shop("fastapi", app)
@@ -211,6 +214,7 @@ async def test_a_dependency_of_litestar_that_refuses_the_request_leaves_no_trans
         assert await stored(app) == (0, 0)
 
 
+@needs_request_sessions
 async def test_an_endpoint_adds_and_cancels_a_delayed_message(app: Reliamq) -> None:
     shop = make_shop("fastapi", app)
 

@@ -13,8 +13,9 @@ from reliamq import Backoff, Reliamq
 from reliamq.fastapi import attach
 from reliamq.testing import run
 from tests.integrations.web.shops import Placed
+from tests.integrations.web.versions import needs_dependency_limits
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, needs_dependency_limits]
 
 
 @pytest.mark.parametrize("has_overrides", [False, True])

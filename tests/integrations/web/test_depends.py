@@ -17,6 +17,7 @@ from reliamq.fastapi import Attachment, LifespanState, Outbox, Publisher, Sessio
 from reliamq.spi import HandlerSignatureError
 from reliamq.testing import Stage, run
 from tests.integrations.web.shops import ORDERS, Placed, Shop
+from tests.integrations.web.versions import needs_request_sessions
 
 pytestmark = pytest.mark.anyio
 events: list[str] = []
@@ -220,7 +221,7 @@ async def with_yield(placed: Placed) -> AsyncIterator[None]:
     [
         (with_request, "'user' needs user_of, whose parameter 'request' comes from a request"),
         (with_header, "'greet' needs language, whose parameter 'accept' comes from a request"),
-        (with_lifespan, 'has scope="lifespan"'),
+        pytest.param(with_lifespan, 'has scope="lifespan"', marks=needs_request_sessions),
         (with_async, "is async, but the handler is a plain def"),
         (with_outbox, 'only effects="transaction" has'),
         (with_own_request, "'request' has type Request"),

@@ -11,7 +11,6 @@ import litestar.testing
 import pytest
 import sqlmodel
 from flask_sqlalchemy import SQLAlchemy
-from litestar.di import NamedDependency
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncModelSession
@@ -22,6 +21,7 @@ from reliamq.fastapi import SyncOutbox, attach, session_of
 from reliamq.litestar import ReliamqPlugin
 from reliamq.starlette import transactional
 from tests.core.sessions.conftest import Item, driver, kind, save, shop, url  # noqa: F401
+from tests.integrations.web.versions import NamedDependency, needs_request_sessions
 from tests.support.local_app import Order, working
 from tests.support.waiting import eventually, wait_until
 
@@ -31,6 +31,7 @@ pytestmark = pytest.mark.anyio
 SessionDep = Annotated[sqlmodel.Session, session_of(sqlmodel.Session)]
 
 
+@needs_request_sessions
 async def test_fastapi_commits_a_helpers_row_together_with_the_message(shop):
     shop.app.use_sessions(sessionmaker(shop.engine, class_=sqlmodel.Session), commit_as_savepoint=True)
     api = fastapi.FastAPI()
@@ -76,6 +77,7 @@ async def test_litestar_provides_the_applications_session(shop):
     assert shop.names() == ["a"]
 
 
+@needs_request_sessions
 async def test_a_request_cannot_mix_reliamqs_session_with_a_scoped_session(shop):
     api = fastapi.FastAPI()
     attach(api, shop.app, relay="apart")
