@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.database import open_sync_engine
+from reliamq.outbox.deferral.sessions import insert_deferred
 from tests.support.waiting import eventually
 
 ON_POSTGRESQL = [
@@ -50,6 +51,7 @@ def _in_thread(function: Callable[..., Any], connection: Any) -> Callable[..., A
 def _add_and_flush(session: Session, *arguments: Any, **options: Any) -> str:
     message_id = outbox.add(session, *arguments, **options)
     session.flush()
+    insert_deferred(session.connection())
     return message_id
 
 

@@ -189,7 +189,7 @@ def native_sync_transaction(source: NativeSource) -> Iterator[Any]:
 
 def _commit(session: Session, factory: SessionFactory | None) -> None:
     """Commit the open transaction, if any. Raises TransactionRequired if it was aborted."""
-    from reliamq.outbox.add import insert_last_message
+    from reliamq.outbox.flushing import insert_last_message
 
     checked = cast("CheckedSession", session)
     if factory is None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from reliamq.database.schema.tables import MYSQL
 
-__all__ = ["split_statements"]
+__all__ = ["split_statements", "text_of"]
 
 # An unterminated quote or comment takes the rest of the text, which keeps the scan linear.
 POSTGRESQL_TOKEN = re.compile(
@@ -81,6 +81,13 @@ def split_statements(text: str, dialect: str) -> Iterator[list[str]]:
 
     if tokens:
         yield tokens
+
+
+def text_of(sql: object, driver: object) -> str:
+    """Return the text of a statement in any form that a DB-API cursor accepts."""
+    if isinstance(sql, bytes):
+        return sql.decode("latin-1")
+    return str(sql.as_string(driver) if hasattr(sql, "as_string") else sql)  # psycopg's composed SQL
 
 
 def _begins_body(tokens: list[str], dialect: str) -> bool:

@@ -34,6 +34,7 @@ __all__ = [
     "flush_last",
     "has_listeners",
     "has_session_listener",
+    "is_flushing",
     "prefer_open_entries",
     "raise_as_statement_error",
     "run_in_greenlet",
@@ -152,6 +153,11 @@ def wrap_isolation_errors(engine: Engine) -> None:
             record.invalidate(error)
 
     wrap_method(engine.dialect, "_set_connection_characteristics", set_or_invalidate)
+
+
+def is_flushing(session: Session) -> bool:
+    """Return whether the caller runs within a flush of the session, as one of its listeners does."""
+    return session._flushing
 
 
 def flush_last(mapper: Mapper[Any]) -> None:

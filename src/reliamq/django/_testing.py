@@ -11,6 +11,7 @@ from django.db import connections
 from sqlalchemy import Table, create_engine
 
 from reliamq.django.database_url import database_url
+from reliamq.outbox.deferral.atomic import never_defer
 from reliamq.spi import ConfigurationError
 from reliamq.testing._sync.database import OwnDatabase
 from reliamq.testing._sync.shared import SharedConnection
@@ -39,6 +40,7 @@ class DjangoDatabase(OwnDatabase):
                 "messages from its outbox; use a TestCase, or pytest's mark django_db"
             )
 
+        never_defer(connection)
         shared = _share(connection, lambda: connection.in_atomic_block or _is_hidden(connection))
         super().__init__(shared.engine, str(database_url(connection)), shared, rolls_back=connection.in_atomic_block)
 

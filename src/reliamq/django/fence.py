@@ -13,7 +13,8 @@ from functools import partial
 from typing import Any
 
 from reliamq.database.fence.dbapi import CommitFence, allow_driver_commit, refuse_driver_commit
-from reliamq.django.statements import execute_text, text_of
+from reliamq.database.scanner import text_of
+from reliamq.django.statements import execute_text
 from reliamq.spi import ProcessedId, TransactionRequired
 
 __all__ = ["ADVICE", "ENDED", "fenced"]

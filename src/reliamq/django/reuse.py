@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from reliamq.database.scanner import text_of
 from reliamq.django.database_url import proxy_keeps_sessions
 from reliamq.django.session_reset import ATTRIBUTES, ReusableSession
-from reliamq.django.statements import text_of
 
 __all__ = ["enable_reuse", "keep_for_reuse", "reusing_connections"]
 

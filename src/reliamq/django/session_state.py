@@ -10,10 +10,10 @@ from django.db import Error, connections
 from django.db.backends.signals import connection_created
 
 from reliamq.database.connecting.servers import OTHER_PROCESS
+from reliamq.database.scanner import text_of
 from reliamq.database.session_state import SessionState
 from reliamq.database.session_state.tracking import ChangeLog
 from reliamq.django.database_url import proxy_keeps_sessions
-from reliamq.django.statements import text_of
 
 __all__ = ["changed_connections", "is_behind_pooler", "report_replacement", "watch_connection"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import ClauseElement, Dialect, make_url
 
-__all__ = ["count_changed_rows", "dialect_of", "execute", "execute_text", "fetch_row", "fetch_rows", "text_of"]
+__all__ = ["count_changed_rows", "dialect_of", "execute", "execute_text", "fetch_row", "fetch_rows"]
 
 
 @cache
@@ -29,13 +29,6 @@ def execute_text(connection: Any, text: str) -> None:
     """Execute SQL text that has no parameters."""
     with connection.cursor() as cursor:
         cursor.execute(text)
-
-
-def text_of(sql: object, driver: object) -> str:
-    """Return the text of a statement that an execute wrapper receives."""
-    if isinstance(sql, bytes):
-        return sql.decode("latin-1")
-    return str(sql.as_string(driver) if hasattr(sql, "as_string") else sql)  # psycopg's composed SQL
 
 
 def fetch_row(connection: Any, statement: ClauseElement, values: Mapping[str, object]) -> Sequence[Any] | None:

@@ -10,27 +10,35 @@ whenever that wait ends, possibly long after the caller was cancelled or disconn
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from datetime import datetime, timedelta
-from functools import cache, partial
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table, bindparam, insert as insert_into
-from sqlalchemy.engine import Compiled
-from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy import Dialect, Table
 
 from reliamq.database.driver_connections import dialect_of, drivers_of, require_transaction
 from reliamq.database.fence.loan import loan_of
 from reliamq.database.schema.environment_mark import MarkQuery
-from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
-from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate, may_have_skipped
-from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
+from reliamq.outbox.deferral import atomic
+from reliamq.outbox.driver_rows import (
+    DriverRow,
+    check_skipped,
+    compile_statement,
+    delayed_statement,
+    explain_duplicates,
+    insert_rows,
+    insertion_of,
+    reset_row_factory,
+)
+from reliamq.outbox.due import cancellation, checked_id, due_of, explain_missing_table, replacement
+from reliamq.outbox.duplicates import may_have_skipped
 from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.placement import Producer, is_settled, place, place_async
 from reliamq.outbox.skipped import compare_with_pending, select_pending
-from reliamq.outbox.table import NEW_ROW, columns_of
+from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, settings_of, target_of
 from reliamq.outbox.wakeup import destination_of
 from reliamq.runtime.environment import require_environment
@@ -40,10 +48,6 @@ from reliamq.topics import Topic
 
 __all__ = ["cancel_inserted", "cancel_inserted_async", "insert", "insert_async"]
 
-KEY_LOCK = "key_lock"
-"""The name of the INSERT parameter for the key's lock number."""
-Statement = tuple[str, Any, bool]
-"""SQL text, its parameters in the driver's format, and whether the statement locks and returns rows."""
 DATABASE = "the connection's database"
 
 _checked = WeakSet[object]()
@@ -64,8 +68,9 @@ def insert[M](
 ) -> str:
     """Add a message to the outbox in the connection's transaction (O1).
 
-    This executes one INSERT. On MySQL, a preceding statement locks the message's key, if it has a key. A topic's
-    first message in a process also checks the environment of the database.
+    This executes one INSERT, which locks the message's key until the transaction ends. On MySQL, a preceding statement
+    does that. Django's connection defers both to its commit. A topic's first message in a process also checks the
+    environment of the database.
 
     Args:
         connection: A connection of sqlite3, psycopg or PyMySQL, or `django.db.connection` inside `atomic()`.
@@ -100,34 +105,33 @@ def insert[M](
     if due is not None:
         with (
             explain_missing_table(target.tables.later),
-            _explain_duplicates(message),
+            explain_duplicates(message),
             closing(driver_connection.cursor()) as cursor,
         ):
-            statement = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
+            statement = delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
             cursor.execute(*statement)
             if ignore_duplicate and may_have_skipped(cursor, dialect.name):
-                _check_skipped(cursor, dialect, statement, target.tables.later, topic, message)
+                check_skipped(cursor, dialect, statement, target.tables.later, topic.codec, message)
         return message.id
 
-    cursor = driver_connection.cursor()
-    try:
-        for text, parameters, locks in _statements(target, message, dialect, ignore_duplicate):
-            cursor.execute(text, parameters)
-            if locks:
-                check_locked(target, len(cursor.fetchall()))
-        if ignore_duplicate and may_have_skipped(cursor, dialect.name):
-            _check_skipped(cursor, dialect, (text, parameters), target.tables.message, topic, message)
-    except Exception as error:  # driver errors have no common base class
-        _explain_duplicate(error, message)
-        raise
-    finally:
-        cursor.close()
-
+    row = DriverRow(target, message, topic.codec, ignore_duplicate)
     if driver_connection is connection:
+        insert_rows(driver_connection, [row])
         _wake_on_commit(connection, topic, selected, dialect)
-    else:  # Django
+    else:
+        _add_in_django(connection, row, may_be_duplicate=id is not None and not ignore_duplicate)
         connection.on_commit(destination_of(topic, selected, dialect.name).wake)
     return message.id
+
+
+def _add_in_django(connection: Any, row: DriverRow, *, may_be_duplicate: bool) -> None:
+    if row.message.key is None:
+        insert_rows(connection.connection, [row])
+    elif may_be_duplicate or not atomic.can_defer(connection):
+        atomic.insert_deferred(connection)  # they were added earlier, and may have the same key
+        insert_rows(connection.connection, [row])
+    else:
+        atomic.defer(connection, row)
 
 
 async def insert_async[M](
@@ -155,16 +159,16 @@ async def insert_async[M](
     await _check_environment_async(connection, dialect, topic, target)
 
     if due is not None:
-        text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
-        with explain_missing_table(target.tables.later), _explain_duplicates(message):
+        text, parameters = delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
+        with explain_missing_table(target.tables.later), explain_duplicates(message):
             is_added = await _execute(connection, dialect, text, parameters)
         if ignore_duplicate and not is_added:
             await _check_skipped_async(connection, dialect, (text, parameters), target.tables.later, topic, message)
         return message.id
 
-    # On PostgreSQL the INSERT itself locks the key
-    ((text, parameters, _),) = _statements(target, message, dialect, ignore_duplicate)
-    with _explain_duplicates(message):
+    row = DriverRow(target, message, topic.codec, ignore_duplicate)
+    text, parameters = insertion_of(row, dialect, locks_key=True)  # these drivers connect only to PostgreSQL
+    with explain_duplicates(message):
         is_added = await _execute(connection, dialect, text, parameters)
     if ignore_duplicate and not is_added:
         await _check_skipped_async(connection, dialect, (text, parameters), target.tables.message, topic, message)
@@ -189,11 +193,11 @@ def _delete(connection: Any, dialect: Dialect, table: Table, names: Mapping[str,
     with explain_missing_table(table), closing(connection.cursor()) as cursor:
         missed = None
         while True:
-            cursor.execute(*_compile(cancellation(table), names, dialect))
+            cursor.execute(*compile_statement(cancellation(table), names, dialect))
             if cursor.rowcount or dialect.name != "postgresql":
                 return bool(cursor.rowcount)
 
-            cursor.execute(*_compile(replacement(table), names, dialect))
+            cursor.execute(*compile_statement(replacement(table), names, dialect))
             found = cursor.fetchone()
             if found is None or found == missed:
                 return False
@@ -216,8 +220,8 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
 async def _delete_async(connection: Any, dialect: Dialect, table: Table, names: Mapping[str, str]) -> bool:
     with explain_missing_table(table):
         missed = None
-        while not await _execute(connection, dialect, *_compile(cancellation(table), names, dialect)):
-            found = await _fetch_one(connection, dialect, *_compile(replacement(table), names, dialect))
+        while not await _execute(connection, dialect, *compile_statement(cancellation(table), names, dialect)):
+            found = await _fetch_one(connection, dialect, *compile_statement(replacement(table), names, dialect))
             if found is None or found == missed:
                 return False
             missed = found
@@ -278,7 +282,7 @@ def _scalar(connection: Any, dialect: Dialect, text: str) -> Any:
 
 def _first_row(connection: Any, dialect: Dialect, text: str) -> Sequence[Any] | None:
     with closing(connection.cursor()) as cursor:
-        _reset_row_factory(cursor, dialect)
+        reset_row_factory(cursor, dialect)
         cursor.execute(text)
         rows = cursor.fetchall()
 
@@ -295,49 +299,14 @@ def _wake_on_commit(connection: Any, topic: Topic[Any], target: Target, dialect:
         loan.on_commit[destination] = destination.wake
 
 
-@contextmanager
-def _explain_duplicates(message: Message) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:  # driver errors have no common base class
-        _explain_duplicate(error, message)
-        raise
-
-
-def _explain_duplicate(error: Exception, message: Message) -> None:
-    if is_duplicate(error):
-        error.add_note(describe_duplicate([{"topic": message.topic, "message_id": message.id}]))
-
-
-def _check_skipped(
-    cursor: Any, dialect: Dialect, insertion: tuple[str, Any], table: Table, topic: Topic[Any], message: Message
-) -> None:
-    """Compare a skipped message with the pending one, or repeat its INSERT if that one has just left the table."""
-    _reset_row_factory(cursor, dialect)
-    cursor.execute(*_compile(select_pending(table, dialect.name), columns_of(message), dialect))
-    if rows := cursor.fetchall():
-        (pending,) = rows
-        compare_with_pending(message, pending.values() if isinstance(pending, Mapping) else pending, topic.codec)
-    else:
-        cursor.execute(*insertion)
-
-
 async def _check_skipped_async(
     connection: Any, dialect: Dialect, insertion: tuple[str, Any], table: Table, topic: Topic[Any], message: Message
 ) -> None:
-    query = _compile(select_pending(table, dialect.name), columns_of(message), dialect)
+    query = compile_statement(select_pending(table, dialect.name), columns_of(message), dialect)
     if pending := await _fetch_one(connection, dialect, *query):
         compare_with_pending(message, pending, topic.codec)
     else:
         await _execute(connection, dialect, *insertion)
-
-
-def _reset_row_factory(cursor: Any, dialect: Dialect) -> None:
-    """Make a cursor of sqlite3 or psycopg 3 return tuples, whatever the user's connection returns."""
-    if dialect.name == "sqlite":
-        cursor.row_factory = None
-    elif hasattr(cursor, "pgresult"):
-        cursor.row_factory = lambda _cursor: tuple
 
 
 def _check_sync_connection(connection: Any, function: str) -> tuple[Any, Dialect]:
@@ -379,7 +348,7 @@ async def _fetch_one(connection: Any, dialect: Dialect, text: str, parameters: A
     if dialect.driver == "asyncpg":
         return await connection.fetchrow(text, *parameters)
     cursor = await connection.execute(text, parameters)
-    _reset_row_factory(cursor, dialect)
+    reset_row_factory(cursor, dialect)
     return await cursor.fetchone()
 
 
@@ -392,61 +361,3 @@ def _unwrap_django(connection: Any) -> Any:
         )
     connection.ensure_connection()
     return connection.connection
-
-
-def _statements(target: Target, message: Message, dialect: Dialect, ignore_duplicate: bool) -> Iterator[Statement]:
-    values = {**columns_of(message), **NEW_ROW}
-    if message.key is not None:
-        number = lock_number(message.topic, message.key)
-        if dialect.name == "postgresql":
-            values[KEY_LOCK] = number
-        else:
-            for lock in key_locks(target, [number], dialect):
-                compiled = lock.compile(dialect=dialect)
-                yield str(compiled), _parameters(compiled), True
-    insertion = _compile_insert(target, dialect, tuple(values), ignore_duplicate)
-    yield insertion.string, _parameters(insertion, values), False
-
-
-@cache  # compiling the statement costs more than executing it
-def _compile_insert(target: Target, dialect: Dialect, names: tuple[str, ...], ignore_duplicate: bool) -> Compiled:
-    statement = _insert_into(target.tables.message, dialect, ignore_duplicate)
-    if KEY_LOCK in names:
-        statement = statement.values(position=locked_position(target, bindparam(KEY_LOCK, type_=BigInteger)))
-    return statement.compile(dialect=dialect, column_keys=[name for name in names if name != KEY_LOCK])
-
-
-def _insert_into(table: Table, dialect: Dialect, ignore_duplicate: bool) -> Insert:
-    return insert_or_skip(table, dialect.name) if ignore_duplicate else insert_into(table)
-
-
-def _delayed_statement(
-    table: Table, message: Message, due: Due, dialect: Dialect, ignore_duplicate: bool
-) -> tuple[str, Any]:
-    values = columns_of(message)
-    insertion = _compile_delayed_insert(table, dialect, tuple(values), due.is_delay, ignore_duplicate)
-    return insertion.string, _parameters(insertion, {**values, "seconds": due.seconds})
-
-
-@cache
-def _compile_delayed_insert(
-    table: Table, dialect: Dialect, names: tuple[str, ...], is_delay: bool, ignore_duplicate: bool
-) -> Compiled:
-    seconds = bindparam("seconds", type_=Double)
-    statement = _insert_into(table, dialect, ignore_duplicate)
-    statement = statement.values(due_at=Due.after(seconds) if is_delay else seconds).inline()
-    return statement.compile(dialect=dialect, column_keys=list(names))
-
-
-def _compile(statement: ClauseElement, values: Mapping[str, object], dialect: Dialect) -> tuple[str, Any]:
-    compiled = statement.compile(dialect=dialect)
-    return compiled.string, _parameters(compiled, values)
-
-
-def _parameters(
-    compiled: Compiled, values: Mapping[str, object] | None = None
-) -> Sequence[object] | Mapping[str, object]:
-    parameters = compiled.construct_params(values) or {}
-    if isinstance(compiled, SQLCompiler) and compiled.positional:
-        return [parameters[name] for name in compiled.positiontup or ()]
-    return parameters

@@ -4,15 +4,14 @@ PostgreSQL and MySQL assign a row's position at INSERT, but make the row visible
 transactions with the same key could commit in the opposite order, and a relay would send the later message first (O3).
 SQLite has only one writer at a time and needs no lock.
 
-The locks of one SQLAlchemy flush are taken in a fixed order, so two transactions with one flush each cannot deadlock.
-Transactions with several flushes can. The database then aborts one of them, and the application must retry it. To
-avoid this, add all messages of a transaction in one flush.
+Locks that are requested together are taken in a fixed order. `reliamq.outbox.deferral` requests all locks of a
+transaction together, after its other statements, so that they cannot deadlock.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import (
@@ -42,7 +41,7 @@ from reliamq.outbox.table import KEY_LOCKS
 from reliamq.outbox.target import Target
 from reliamq.spi import ConfigurationError
 
-__all__ = ["check_locked", "key_locks", "lock_free_keys", "lock_number", "locked_position"]
+__all__ = ["check_locked", "key_locks", "lock_free_keys", "lock_number", "locked_position", "sorted_locks"]
 
 KEY_SPACE = 0x524C4D51  # "RLMQ", which separates these advisory locks from the application's
 SLOT_SPACE = 0x524C4D52
@@ -71,6 +70,20 @@ def key_locks(target: Target, numbers: Iterable[int], dialect: Dialect) -> Seque
     if dialect.name in MYSQL:
         return _mysql_locks(target.tables.key_lock, chosen)
     return []
+
+
+def sorted_locks(
+    keys: Iterable[tuple[Target, str, bytes | None]], dialect: Dialect
+) -> Iterator[tuple[Target, Select[Any]]]:
+    """Yield the statements that lock these keys, each with its outbox and topic, in the same order in every process."""
+    numbers: dict[Target, set[int]] = {}
+    for target, topic, key in keys:
+        if key is not None:
+            numbers.setdefault(target, set()).add(lock_number(topic, key))
+
+    for target in sorted(numbers, key=lambda target: target.tables.message.fullname):
+        for lock in key_locks(target, numbers[target], dialect):
+            yield target, lock
 
 
 async def lock_free_keys(connection: AsyncConnection, target: Target, numbers: set[int]) -> set[int]:

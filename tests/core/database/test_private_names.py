@@ -64,6 +64,10 @@ async def test_sqlalchemy_reconnects_a_pool_entry_whose_connection_was_taken(tmp
     assert entries == [entries[0]] * 2
 
 
+def test_sqlalchemy_notes_that_a_session_is_flushing() -> None:
+    assert Session()._flushing is False
+
+
 def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
     assert create_engine("sqlite://", isolation_level="AUTOCOMMIT").dialect._on_connect_isolation_level == "AUTOCOMMIT"
     assert create_engine("sqlite://").dialect._on_connect_isolation_level is None

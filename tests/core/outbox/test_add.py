@@ -250,7 +250,7 @@ async def test_a_transaction_with_thousands_of_keys_does_not_fill_the_lock_table
                 await session.flush()
                 await session.commit()
                 outbox.add_all(session, orders, (Order(account=f"{prefix}-{n}", number=1) for n in range(8_000)))
-                await session.flush()
+                await session.execute(select(func.count()).select_from(OutboxMessage))  # so that it locks the keys now
                 locks = await session.scalar(text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"))
                 assert locks == 256
                 await session.commit()
@@ -267,7 +267,7 @@ async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql
         first, second = (bulk, single) if bulk_first else (single, bulk)
         async with AsyncSession(engine) as holder, AsyncSession(engine) as waiter:
             outbox.add_all(holder, orders, first)
-            await holder.flush()
+            await holder.execute(select(func.count()).select_from(OutboxMessage))  # so that it locks the keys now
             outbox.add_all(waiter, orders, second)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(waiter.commit)
@@ -326,7 +326,7 @@ async def test_updating_a_row_and_adding_messages_for_its_key_does_not_deadlock(
                             tasks.start_soon(change, messages, locked)
 
 
-async def test_a_message_added_during_a_flush_locks_its_key(postgresql_url: str) -> None:
+async def test_a_message_added_during_a_flush_is_sent_in_commit_order(postgresql_url: str) -> None:
     """Applications do this to turn domain events into messages."""
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
@@ -344,18 +344,15 @@ async def test_a_message_added_during_a_flush_locks_its_key(postgresql_url: str)
         async with AsyncSession(engine, sync_session_class=Publishing) as first:
             first.add(Booking(number=1))
             await first.flush()
-            async with (
-                AsyncSession(engine, sync_session_class=Publishing) as second,
-                anyio.create_task_group() as tasks,
-            ):
+            async with AsyncSession(engine, sync_session_class=Publishing) as second:
                 second.add(Booking(number=2))
-                tasks.start_soon(second.commit)
-                await wait_for_blocked(engine)
-                await first.commit()
+                with anyio.fail_after(TIMEOUT_SECONDS):
+                    await second.commit()
+            await first.commit()
 
         recorder = Recorder()
         await drain(SqlOutboxStore(engine), recorder)
-    assert recorder.numbers("a") == [1, 2]
+    assert recorder.numbers("a") == [2, 1]
 
 
 def test_a_session_that_binds_the_outbox_by_its_table_is_checked_on_that_database(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ def order(key: int, number: int = 0) -> Order:
 async def add_in_flushes(session: AsyncSession, keys: range) -> None:
     for start in range(keys.start, keys.stop, 500):
         outbox.add_all(session, orders, map(order, range(start, min(start + 500, keys.stop))))
-        await session.flush()
+        await session.execute(text("SELECT 1 FROM reliamq_outbox LIMIT 1"))  # so that it locks the keys now
 
 
 async def advisory_locks(engine: AsyncEngine) -> int:

@@ -1,13 +1,15 @@
-"""Each function that takes a session also takes SQLAlchemy's scoped sessions."""
+"""Each function that takes a session also takes SQLAlchemy's scoped sessions, and `add` takes a mock."""
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from reliamq import outbox
+from reliamq.spi import InvalidMessage
 from tests.support.outbox import Order, orders
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["sqlite"], indirect=True)]
@@ -37,3 +39,15 @@ async def test_a_scoped_session_adds_and_cancels(sync_engine, store):
         session.commit()
 
     assert ((await store.status()).waiting, await store.later()) == (2, 0)
+
+
+@pytest.mark.parametrize("mock_class", [Mock, AsyncMock])
+@pytest.mark.parametrize("session_class", [Session, AsyncSession, None])
+def test_a_mock_session_stores_nothing_but_the_message_is_checked(database, mock_class, session_class):
+    session = mock_class(spec=session_class)
+
+    assert outbox.add(session, orders, ORDER, id="one") == "one"
+    assert len(outbox.add_all(session, orders, [ORDER, ORDER])) == 2
+    with pytest.raises(InvalidMessage):
+        outbox.add(session, orders, "not an order")
+    assert session.mock_calls == []

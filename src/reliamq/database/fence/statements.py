@@ -9,7 +9,7 @@ from itertools import pairwise
 from reliamq.database.scanner import split_statements
 from reliamq.database.schema.tables import MYSQL
 
-__all__ = ["ends_transaction", "may_write"]
+__all__ = ["PLAIN_STATEMENT", "ends_transaction", "may_write"]
 
 PLAIN_STATEMENT = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\s(?>[^;]*);?\s*", re.IGNORECASE)
 """Matches nearly all text that handlers execute, without a scan."""

@@ -18,7 +18,7 @@ from reliamq.database.schema.tables import MYSQL
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
-__all__ = ["was_rolled_back"]
+__all__ = ["MYSQL_ROLLBACK_CODES", "was_rolled_back"]
 
 MYSQL_ROLLBACK_CODES = {1020, 1206, 1213}  # changed since it was read (MariaDB 11.6), lock table full, deadlock
 

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from reliamq.database import MYSQL, open_sync_engine
 from reliamq.database.schema.tables import absent_tables
 from reliamq.database.sqlite.configuration import is_in_memory
+from reliamq.outbox.deferral.sessions import insert_deferred, never_defer
 from reliamq.outbox.table import OutboxMessage
 from reliamq.spi import ConfigurationError
 from reliamq.testing._sync.shared import SharedConnection
@@ -143,6 +144,8 @@ def _bind_of(source: Any) -> Engine | Connection:
 
 def _share(connection: Connection) -> SharedConnection:
     driver: Any = connection.connection.dbapi_connection
+    insert_deferred(connection)
+    never_defer(connection.dialect)
 
     def is_in_transaction() -> bool:
         # A session may have begun one on SQLite's only connection. With `autocommit=False`, there always is one

@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.database.dialect_hooks import copy_for_savepoints
 from reliamq.database.fence.dbapi import MUST_NOT_END, allow_driver_commit
 from reliamq.database.sqlalchemy_internals import BufferedAsyncCursor, await_in_listener
+from reliamq.outbox.deferral.sessions import never_defer
 from reliamq.spi import ConfigurationError, TransactionRequired
 
 __all__ = ["SharedConnection"]
@@ -139,6 +140,7 @@ class SharedConnection:
     def _create_engine(self, template: Engine, *, is_async: bool) -> Engine:
         # Not `create_engine`, which would set the connection up again, and lose options such as `json_serializer`
         dialect = copy_for_savepoints(template.dialect, self.get_driver, is_async=is_async)
+        never_defer(dialect)
 
         def connect() -> Any:
             return _Checkout(self, is_async)
