@@ -11,7 +11,6 @@ from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
 from reliamq.handlers.connections import require_connection_name
-from reliamq.spi import ConfigurationError
 from reliamq.web import Outbox, Publisher, SyncOutbox
 from reliamq.web.extras import requires_extra
 from reliamq.web.lifespan import LifespanRunner, Where
@@ -66,11 +65,7 @@ class ReliamqPlugin(InitPlugin):
         self._services: AsyncExitStack | None = None  # set while the lifespan runs
 
     def on_app_init(self, app_config: AppConfig) -> AppConfig:
-        """Add reliamq's lifespan and dependencies to the configuration.
-
-        Raises:
-            ConfigurationError: The application already has a dependency with one of the plugin's names.
-        """
+        """Add reliamq's lifespan to the configuration, and those of its dependencies whose names are free."""
         providers: dict[str, Any] = {
             "session": self._provide_session,
             "sync_session": self._provide_sync_session,
@@ -82,11 +77,8 @@ class ReliamqPlugin(InitPlugin):
             providers["connection"] = self._provide_connection
 
         dependencies = {name: Provide(provider) for name, provider in providers.items()}
-        if taken := sorted(dependencies.keys() & app_config.dependencies.keys()):
-            raise ConfigurationError(f"ReliamqPlugin provides the dependency '{taken[0]}'; give yours another name")
-
-        app_config.dependencies.update(dependencies)
-        app_config.middleware = [_rollback_middleware, *app_config.middleware]
+        app_config.dependencies = dependencies | app_config.dependencies
+        app_config.middleware = [self._resources.middleware, _rollback_middleware, *app_config.middleware]
         app_config.lifespan = [lambda _: self._runner.open_app(), *app_config.lifespan, self._services_lifespan]
         return app_config
 

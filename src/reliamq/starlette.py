@@ -21,8 +21,10 @@ from reliamq.web.requests import RequestResources, TenantOf
 with requires_extra("starlette"):
     from starlette.applications import Starlette
     from starlette.concurrency import run_in_threadpool
+    from starlette.middleware import Middleware
     from starlette.requests import HTTPConnection, Request
     from starlette.responses import Response
+    from starlette.types import ASGIApp
 
     from reliamq.web.starlette_lifespan import StarletteLifespan
 
@@ -60,6 +62,24 @@ def attach(
     lifespan = StarletteLifespan(api, app, LifespanRunner(app, worker, relay))
     api.state.reliamq = RequestResources(app, tenant)
     lifespan.install()
+    _add_outermost_middleware(api, api.state.reliamq.middleware)
+
+
+def _add_outermost_middleware(api: Starlette, middleware: Callable[..., Any]) -> None:
+    """Unlike `add_middleware`, this also surrounds middleware that is added later, and works after the first call."""
+    build = api.build_middleware_stack
+    entry = Middleware(middleware)
+
+    def build_with_entry() -> ASGIApp:
+        api.user_middleware.insert(0, entry)
+        try:
+            return build()
+        finally:
+            api.user_middleware.remove(entry)
+
+    vars(api)["build_middleware_stack"] = build_with_entry
+    if api.middleware_stack is not None:
+        api.middleware_stack = middleware(api.middleware_stack)
 
 
 @overload

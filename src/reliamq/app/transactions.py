@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, cast
 
 import anyio
@@ -17,12 +17,14 @@ import anyio.to_thread
 
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases
+lazy from reliamq.database.sessions.spare_pools import SparePools
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
+    from reliamq.database.fence.watch import SessionWatch
     from reliamq.database.native import NativeSource
     from reliamq.database.sessions.checked import CheckedSession
     from reliamq.database.sessions.factory import SessionFactory
@@ -44,10 +46,13 @@ class Sessions:
     def __init__(self, databases: Databases) -> None:
         self.databases = databases
         self.loop = asyncio.get_running_loop()
+        self._spare_pools: SparePools | None = None
 
     @asynccontextmanager
-    async def transaction(self, tenant: str | None, session_class: type | None = None) -> AsyncIterator[AsyncSession]:
-        """See `reliamq.Reliamq.transaction`."""
+    async def transaction(
+        self, tenant: str | None, session_class: type | None = None, watch: SessionWatch | None = None
+    ) -> AsyncIterator[AsyncSession]:
+        """See `reliamq.Reliamq.transaction`. `watch` is that of a request, if this is the request's transaction."""
         from reliamq.database.sessions.checked import CheckedSession
         from reliamq.database.sessions.owned import OwnedSession
 
@@ -55,30 +60,32 @@ class Sessions:
         factory = await self._factory(session_class, is_async=True)
         engine = await source.session_engine()
         if factory is None:
-            session = OwnedSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS)
+            opening: Any = nullcontext(OwnedSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS))
         else:
-            session = factory.for_block(engine)
+            opening = factory.for_block(engine, self._with_spare_pool(watch))
 
-        async with session:
-            with factory.in_scope(session, is_handler=False) if factory else nullcontext():
+        with opening as session:
+            async with session:
                 yield session
                 await session.run_sync(_commit, factory)
 
     @asynccontextmanager
-    async def transaction_for_threads(self, tenant: str | None) -> AsyncIterator[Session]:
+    async def transaction_for_threads(
+        self, tenant: str | None, watch: SessionWatch | None = None
+    ) -> AsyncIterator[Session]:
         """Like `transaction`, with a sync session that the block passes to a thread. Cancellation awaits a commit."""
         source = await self.databases.for_transaction(tenant)
         factory = await self._factory(None, is_async=False)
         async with source.reserve_sync_connection():
-            session = _sync_session(source.sync_engine(), factory)
-            # Bypass the default thread limiter, whose threads may all be waiting for this session's connection
-            limiter = anyio.CapacityLimiter(1)
-            try:
-                yield session
-                await anyio.to_thread.run_sync(_commit, session, factory, limiter=limiter)
-            finally:
-                with anyio.CancelScope(shield=True):
-                    await anyio.to_thread.run_sync(session.close, limiter=limiter)
+            with _sync_session(source.sync_engine(), factory, self._with_spare_pool(watch)) as session:
+                # Bypass the default thread limiter, whose threads may all be waiting for this session's connection
+                limiter = anyio.CapacityLimiter(1)
+                try:
+                    yield session
+                    await anyio.to_thread.run_sync(_commit, session, factory, limiter=limiter)
+                finally:
+                    with anyio.CancelScope(shield=True):
+                        await anyio.to_thread.run_sync(session.close, limiter=limiter)
 
     @asynccontextmanager
     async def native_transaction(self, connection_class: str, tenant: str | None) -> AsyncIterator[Any]:
@@ -151,24 +158,38 @@ class Sessions:
         await self.databases.verify_application_engines(is_async=is_async)
         return select_factory(factories, wanted, is_async=is_async)
 
+    def _with_spare_pool(self, watch: SessionWatch | None) -> SessionWatch | None:
+        if watch is not None:
+            self._spare_pools = self._spare_pools or SparePools()
+            watch.on_second_session = self._spare_pools.move
+        return watch
+
     async def aclose(self) -> None:
         """Close the connections."""
-        await self.databases.aclose()
+        try:
+            if self._spare_pools is not None:
+                await self._spare_pools.aclose()
+        finally:
+            await self.databases.aclose()
 
 
 @contextmanager
 def sync_transaction(engine: Engine, factory: SessionFactory | None) -> Iterator[Session]:
     """Open a session in this thread, and commit it when the block ends without an exception."""
-    session = _sync_session(engine, factory)
-    with session, factory.in_scope(session, is_handler=False) if factory else nullcontext():
+    with _sync_session(engine, factory) as session, session:
         yield session
         _commit(session, factory)
 
 
-def _sync_session(engine: Engine, factory: SessionFactory | None) -> Session:
+def _sync_session(
+    engine: Engine, factory: SessionFactory | None, watch: SessionWatch | None = None
+) -> AbstractContextManager[Session]:
+    """The caller must close the session."""
     from reliamq.database.sessions.checked import CheckedSession
 
-    return CheckedSession(engine, **SESSION_OPTIONS) if factory is None else factory.for_block(engine)
+    if factory is None:
+        return nullcontext(CheckedSession(engine, **SESSION_OPTIONS))
+    return factory.for_block(engine, watch)
 
 
 @contextmanager

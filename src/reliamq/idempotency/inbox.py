@@ -27,6 +27,7 @@ from sqlalchemy.orm import Session
 
 from reliamq.database.native import NativeSource, run_blocking
 from reliamq.database.sessions.factory import SessionFactory
+from reliamq.database.sessions.isolation import IsolationSession
 from reliamq.database.sessions.owned import OwnedSession
 from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.blockers import report_blockers
@@ -155,7 +156,7 @@ class TransactionGuard:
 
         factory = self._sqlalchemy.factory(is_async=True)
         opening = (
-            nullcontext(OwnedSession(self._engine, expire_on_commit=False))
+            nullcontext(OwnedSession(self._engine, sync_session_class=IsolationSession, expire_on_commit=False))
             if factory is None
             else factory.for_handler(self._engine)
         )

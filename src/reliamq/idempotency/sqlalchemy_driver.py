@@ -22,6 +22,7 @@ from reliamq.database.safeguards.replication import UnreplicatedCommit, checks_e
 from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.database.sessions.connections import is_application_engine, is_on_same_database
 from reliamq.database.sessions.factory import SessionFactory, select_factory
+from reliamq.database.sessions.isolation import IsolationSession
 from reliamq.database.sessions.managed import commit_session
 from reliamq.database.sessions.savepoints import end_savepoints, keep_changes
 from reliamq.handlers.sessions import session_request
@@ -93,7 +94,7 @@ class SqlAlchemyDriver(TransactionDriver):
 
         factory = self.factory(is_async=False)
         opening = (
-            nullcontext(Session(self._engine, expire_on_commit=False))
+            nullcontext(IsolationSession(self._engine, expire_on_commit=False))
             if factory is None
             else factory.for_handler(self._engine)
         )
@@ -119,7 +120,7 @@ class SqlAlchemyDriver(TransactionDriver):
     def end_call(self, session: Session) -> None:
         """Flush and empty a session after one call of a batch."""
         if (fence := fence_of(session)) is not None:
-            fence.end_call()
+            fence.watch.check_end()
         session.flush()
         keep_changes(session)
         session.expunge_all()
@@ -142,7 +143,7 @@ class SessionTransaction(Transaction):
 
     def __exit__(self, *_: object) -> None:
         if (fence := fence_of(self._session)) is not None:
-            fence.release()
+            fence.watch.release()
 
     @property
     def resource(self) -> Session:
@@ -168,7 +169,7 @@ class SessionTransaction(Transaction):
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {reason}") from error
 
         if provided := session_request.get().provided:
-            self._fence.make_exclusive(partial(_is_provided, provided, connection))
+            self._fence.watch.select(partial(_is_provided, provided, connection))
         return True
 
     def _insert_id(self, connection: Connection) -> bool:
@@ -202,7 +203,7 @@ class SessionTransaction(Transaction):
             raise partly_applied() from error
 
     def commit(self) -> None:
-        self._fence.end_call()
+        self._fence.watch.check_end()
         end_savepoints(self._session)
         connection = self._fence.lift()
         self._is_commit_sent = True

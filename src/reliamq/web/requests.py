@@ -11,9 +11,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.app import Internals, Reliamq, sessions_of
+from reliamq.database.fence.watch import SessionWatch
 from reliamq.handlers.connections import ASYNC_CONNECTIONS
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
+from reliamq.web.middleware import WATCH_KEY, SessionObserver
 
 __all__ = ["RequestResources", "TenantOf"]
 
@@ -49,6 +51,10 @@ class RequestResources:
         self._factories = Internals(app).session_factories
         self._resolve_tenant = tenant
 
+    def middleware(self, app: Any) -> SessionObserver:
+        """Wrap an ASGI application, so that these transactions know the other sessions of their request."""
+        return SessionObserver(app, self._factories)
+
     async def tenant_of(self, request: Any) -> str | None:
         """Return the name of the request's tenant, or None if no `tenant` function was given."""
         name = None if self._resolve_tenant is None else self._resolve_tenant(request)
@@ -58,14 +64,16 @@ class RequestResources:
     async def transaction(self, request: Any) -> AsyncIterator[AsyncSession]:
         """Open a transaction for the request's tenant. See `reliamq.Reliamq.transaction`."""
         self._check_can_begin(request, AsyncSession)
-        async with self._app.transaction(tenant=await self.tenant_of(request)) as session:
+        tenant = await self.tenant_of(request)
+        async with sessions_of(self._app).transaction(tenant, watch=_take_watch(request)) as session:
             yield session
 
     @asynccontextmanager
     async def sync_transaction(self, request: Any) -> AsyncIterator[Session]:
         """Like `transaction`, but for an endpoint that runs in a thread."""
         self._check_can_begin(request, Session)
-        async with sessions_of(self._app).transaction_for_threads(await self.tenant_of(request)) as session:
+        tenant = await self.tenant_of(request)
+        async with sessions_of(self._app).transaction_for_threads(tenant, _take_watch(request)) as session:
             yield session
 
     @asynccontextmanager
@@ -96,3 +104,8 @@ class RequestResources:
         if first != kind:
             is_native = isinstance(first, str) or isinstance(kind, str)
             raise ConfigurationError(MIXED_CONNECTIONS if is_native else MIXED_SESSIONS)
+
+
+def _take_watch(request: Any) -> SessionWatch | None:
+    watch: SessionWatch | None = request.scope.pop(WATCH_KEY, None)
+    return watch

@@ -7,7 +7,9 @@ the transaction that it can intercept, and detects the others. `reliamq.idempote
     statements.py                     recognizes SQL text that ends a transaction
     ├─ dbapi.py                       the fence of a DB-API connection, enforced by the client
     │  ├─ sessions.py                 applies it to a SQLAlchemy session
-    │  │  ├─ second_sessions.py       watches further sessions that the handler opens
+    │  │  ├─ watch.py                 the rule for second sessions, which transaction blocks and requests use too
+    │  │  │  ├─ second_sessions.py    the state of one such session
+    │  │  │  └─ changed_tables.py     what a helper's deferred commit has changed
     │  │  └─ uncommitted.py           finds the writes that are left for other code to commit
     │  └─ reliamq/django/fence.py     applies it to Django's `atomic()`
     └─ loan.py                        the fence of a native connection, also enforced by the server

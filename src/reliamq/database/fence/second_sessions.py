@@ -1,9 +1,11 @@
-"""Keeps a session that a handler opens beside its own from losing writes, because nothing commits that session."""
+"""The state of a session that code uses beside reliamq's, and that reliamq therefore does not commit."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from weakref import WeakKeyDictionary
 
@@ -11,24 +13,15 @@ from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
-__all__ = ["CLOSED_WITH_CHANGES", "SECOND_CONNECTION", "SecondSession", "connections_of", "note_connection"]
+__all__ = ["SecondSession", "connections_of", "current_task", "note_connection"]
 
-CLOSED_WITH_CHANGES = (
-    "the handler closed a second session with uncommitted changes, which would be lost; annotate the parameter of the "
-    "handler or provider with your session class to get the handler's own session, or call commit() on the second one"
-)
-SECOND_CONNECTION = (
-    "the handler writes on a second connection to its database, so a retry would repeat that write; pass "
-    "the handler's session to that code, instead of opening or providing another. A parameter with your session class "
-    "gets it. For a write that must outlast a rollback, use a separate engine"
-)
 CLOSING_METHODS = ("close", "reset")
 
 _chosen: WeakKeyDictionary[Session, Connection] = WeakKeyDictionary()
 
 
 def note_connection(session: Session, connection: Connection) -> None:
-    """Remember that a session's `get_bind` has chosen a handler's connection."""
+    """Remember that a session's `get_bind` has chosen the connection of one of reliamq's transactions."""
     _chosen[session] = connection
 
 
@@ -38,54 +31,71 @@ def connections_of(session: Session) -> list[Connection]:
     return [bind for bind in binds if isinstance(bind, Connection)]
 
 
-class SecondSession:
-    """Watches one such session until `release`.
+def current_task() -> asyncio.Task[object] | None:
+    """Return the running task, or None in a thread without an event loop."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
 
-    Args:
-        session: The session, which has just begun its transaction.
-        connection: The handler's connection.
+
+class SecondSession:
+    """One such session, which has just begun its transaction.
 
     Attributes:
-        has_written: Whether the connection has executed a write since the session began its latest transaction.
-        has_lost_changes: Whether the session was closed with changes, and not because of an exception.
-        has_rolled_back: Whether it has rolled back the handler's savepoint.
+        session: The session.
+        task: The task in which it has begun, or None in a thread.
+        has_written: Whether its connection has executed a write since the session began its latest transaction.
+        has_lost_changes: Whether it was closed with changes after `guard`, and not because of an exception.
+        has_rolled_back: Whether it has rolled back the savepoint of reliamq's session.
     """
 
-    def __init__(self, session: Session, connection: Connection) -> None:
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.task = current_task()
         self.has_written = False
         self.has_lost_changes = False
         self.has_rolled_back = False
-        self._session = session
-        self._connection = connection
-        self._async_session = async_session(session)
+        self._connection: Connection | None = None
         self._earlier_error = sys.exception()
         self._is_unwinding = False
+        self._undo = ExitStack()
+
+    def guard(self, connection: Connection | None) -> None:
+        """Detect a loss of changes until `release`. `connection` is that of reliamq's session, if both share it."""
+        self._connection = connection
 
         # SQLAlchemy has no event before a session discards its changes
         for name in CLOSING_METHODS:
-            setattr(session, name, partial(self._close, getattr(session, name)))
-        if (outer := self._async_session) is not None:  # it closes in another task, which cannot see an exception
-            vars(outer)["close"] = partial(self._close_async, outer.close)
+            self._wrap(self.session, name, self._close)
+        if (outer := async_session(self.session)) is not None:  # it closes in another task, which sees no exception
+            self._wrap(outer, "close", self._close_async)
+
+    def _wrap(self, target: object, name: str, wrapper: Callable[..., object]) -> None:
+        if hasattr(target, name):
+            self._undo.callback(vars(target).pop, name, None)
+            setattr(target, name, partial(wrapper, getattr(target, name)))
 
     def share_savepoint(self) -> None:
-        """Join the handler's savepoint. By default, SQLAlchemy would nest another around the handler's own writes."""
-        if self._session.join_transaction_mode in ("conditional_savepoint", "rollback_only"):
-            self._session.join_transaction_mode = "rollback_only"
-            event.listen(self._session, "after_rollback", self._note_rollback)
+        """Join reliamq's savepoint. By default, SQLAlchemy would nest another, and roll that back in the end."""
+        if self.session.join_transaction_mode in ("conditional_savepoint", "rollback_only"):
+            self.session.join_transaction_mode = "rollback_only"
+            event.listen(self.session, "after_rollback", self._note_rollback)
 
     def _note_rollback(self, session: Session) -> None:
         self.has_rolled_back |= not session.in_nested_transaction()
 
     def has_pending_changes(self) -> bool:
-        session = self._session
+        session = self.session
         return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
 
+    def has_uncommitted_changes(self) -> bool:
+        """Return whether a session on another connection has changes, flushed or not."""
+        return self.has_pending_changes() or (self.has_written and self.session.in_transaction())
+
     def release(self) -> None:
-        _chosen.pop(self._session, None)
-        for name in CLOSING_METHODS:
-            vars(self._session).pop(name, None)
-        if self._async_session is not None:
-            vars(self._async_session).pop("close", None)
+        _chosen.pop(self.session, None)
+        self._undo.close()
 
     def _close_async(self, close: Callable[[], object]) -> object:
         self._is_unwinding = self._has_new_error()
@@ -95,11 +105,12 @@ class SecondSession:
         return sys.exception() not in (None, self._earlier_error)
 
     def _close(self, close: Callable[[], None]) -> None:
-        is_unwinding = self._is_unwinding or self._has_new_error() or not self._session.is_active
-        had_pending = self.has_pending_changes()
-        savepoint = self._connection.get_nested_transaction()
+        is_unwinding = self._is_unwinding or self._has_new_error() or not self.session.is_active
+        connection = self._connection
+        had_changes = self.has_uncommitted_changes() if connection is None else self.has_pending_changes()
+        savepoint = connection and connection.get_nested_transaction()
 
         close()
 
-        has_undone = self.has_written and self._connection.get_nested_transaction() is not savepoint
-        self.has_lost_changes |= (had_pending or has_undone) and not is_unwinding
+        has_undone = self.has_written and savepoint is not (connection and connection.get_nested_transaction())
+        self.has_lost_changes |= (had_changes or has_undone) and not is_unwinding

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, wraps
 from itertools import pairwise
 
 from reliamq.database.scanner import split_statements
 from reliamq.database.schema.tables import MYSQL
 
-__all__ = ["PLAIN_STATEMENT", "ends_transaction", "may_write"]
+__all__ = ["PLAIN_STATEMENT", "cached_if_short", "ends_transaction", "may_write"]
 
 PLAIN_STATEMENT = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\s(?>[^;]*);?\s*", re.IGNORECASE)
 """Matches nearly all text that handlers execute, without a scan."""
@@ -30,6 +31,17 @@ HARMLESS_WORDS = {
 ENABLES_AUTOCOMMIT = re.compile(r" (?:@@)?AUTOCOMMIT (?:: )?= (?!(?:0|'?OFF|FALSE)\b)", re.IGNORECASE)
 
 
+def cached_if_short[R](function: Callable[[str, str], R]) -> Callable[[str, str], R]:
+    """Cache a function of SQL text and its dialect, except for long texts."""
+    cached = lru_cache(maxsize=512)(function)
+
+    @wraps(function)
+    def call(text: str, dialect: str) -> R:
+        return cached(text, dialect) if len(text) <= MAX_CACHED_LENGTH else function(text, dialect)
+
+    return call
+
+
 def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False) -> bool:
     """Return whether any statement in the text begins or ends a transaction. Savepoints do neither.
 
@@ -42,6 +54,7 @@ def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False)
     return check(text, dialect, has_fence_cursor)
 
 
+@cached_if_short
 def may_write(text: str, dialect: str) -> bool:
     """Return whether any statement in the text changes data. A function that a query calls is assumed not to."""
     for tokens in split_statements(text, dialect):

@@ -14,9 +14,8 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool
 from reliamq.database.connecting.postgresql import SESSION_SETTINGS
 from reliamq.database.connecting.servers import POSTGRESQL_DRIVERS, announced_process, enable_keepalive, info_of
 from reliamq.database.driver_connections import require_transactional_connection
-from reliamq.database.fence.second_sessions import SECOND_CONNECTION
-from reliamq.database.fence.sessions import exclusive_fence
 from reliamq.database.fence.statements import may_write
+from reliamq.database.fence.watch import active_watches
 from reliamq.database.safeguards.replication import check_every_commit, checks_every_commit
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
 from reliamq.database.sessions.engines import STATE, protect_pooler, replace_if_changed
@@ -123,18 +122,23 @@ def _check_statement(_cursor: object, statement: str, parameters: object, contex
         return
 
     connection = context.root_connection
-    fence = exclusive_fence()
+    watches = active_watches()
     if connection in _read_only and may_write(statement, connection.dialect.name):
-        if fence is not None:
-            fence.refuse(SECOND_BIND)
+        for watch in watches:
+            if watch.is_retried:
+                watch.refuse(SECOND_BIND)
         raise TransactionRequired(SECOND_BIND)
-    if connection.dialect not in _dialects and (fence is None or not fence.watches(connection)):
-        return
+
+    if connection.dialect not in _dialects:
+        watches = watches and tuple(watch for watch in watches if watch.watches(connection))
+        if not watches:
+            return
 
     if (state := info_of(connection, STATE)) is not None:
         state.note_statement(statement, parameters)
-    if fence is not None and connection is not fence.connection and may_write(statement, connection.dialect.name):
-        fence.refuse(SECOND_CONNECTION)
+    for watch in watches:
+        if connection is not watch.connection:
+            watch.check_other_statement(statement, connection)
 
 
 @event.listens_for(Engine, "do_execute_no_params")

@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from reliamq.database.fence.sessions import SessionFence
+from reliamq.database.fence.watch import SessionWatch, watch_of
 from reliamq.database.sessions.connections import is_application_engine, note_application_engine, prepare_for_handler
 from reliamq.database.sessions.managed import ManagedSession, commit_session, managed_class
 from reliamq.database.sessions.savepoints import begin_savepoints, end_savepoints
@@ -110,24 +111,45 @@ class SessionFactory:
 
     def begin_handler(self, session: Any, fence: SessionFence) -> None:
         """Prepare the synchronous form of such a session for the handler, once it has inserted the processed id."""
-        if self.is_registered:
-            fence.make_exclusive(self._has_created)
+        self.select_in(fence.watch)
         if is_application_engine(session.bind):
             prepare_for_handler(fence.connection)
         if self.commit_as_savepoint:
-            fence.has_savepoints = True
+            fence.watch.has_savepoints = True
             begin_savepoints(session)
 
-    def for_block(self, bind: Bind) -> Any:
-        """Return a new session for a transaction block. It cannot be used after it is closed."""
+    def select_in(self, watch: SessionWatch) -> None:
+        """Make a watch observe the application's own sessions."""
+        if self.is_registered:
+            watch.select(self._has_created)
+
+    @contextmanager
+    def for_block(self, bind: Bind, watch: SessionWatch | None = None) -> Iterator[Any]:
+        """Yield a new session for a transaction block, which must close it. `watch` is that of the block's request."""
         session = self.create(bind, close_resets_only=False)
-        if self.commit_as_savepoint:
-            begin_savepoints(getattr(session, "sync_session", session))
-        return session
+        sync_session = getattr(session, "sync_session", session)
+        watch = watch or SessionWatch()
+
+        try:
+            watch.has_savepoints = self.commit_as_savepoint
+            watch.begin(sync_session)
+            self.select_in(watch)
+            if self.commit_as_savepoint:
+                begin_savepoints(sync_session)
+
+            with self.in_scope(session, is_handler=False):
+                yield session
+        finally:
+            watch.release()
 
     def commit_block(self, session: Session) -> None:
-        """Commit the synchronous form of such a session. Raises TransactionRequired if its transaction was aborted."""
+        """Commit the synchronous form of such a session. Raises TransactionRequired if it cannot commit everything."""
+        if (watch := watch_of(session)) is not None:
+            watch.check_end()
         end_savepoints(session)
+
+        if watch is not None:
+            watch.release()  # `after_commit` listeners may use any session
         commit_session(session)
 
     def create(self, bind: Bind, **overrides: Any) -> Any:

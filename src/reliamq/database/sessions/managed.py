@@ -8,8 +8,10 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransaction
 
+from reliamq.database.fence.watch import watch_of
 from reliamq.database.sessions.checked import TRANSACTION_ABORTED, CheckedSession
 from reliamq.database.sessions.connections import allow_only_reads, prepare_transaction
+from reliamq.database.sessions.isolation import IsolationSession
 from reliamq.database.sessions.savepoints import SavepointSession
 from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.spi import TransactionRequired
@@ -53,7 +55,7 @@ class ManagedSession(Session):
 def managed_class(session_class: type[Session]) -> type[ManagedSession]:
     """Return a new subclass. An overridden `commit()` runs first, and reaches reliamq's through `super()`."""
     own = () if session_class is Session else (session_class,)
-    return type(session_class.__name__, (ManagedSession, *own, SavepointSession, CheckedSession), {})
+    return type(session_class.__name__, (ManagedSession, *own, SavepointSession, IsolationSession, CheckedSession), {})
 
 
 def commit_session(session: Session) -> None:
@@ -82,6 +84,8 @@ def _prepare_connection(session: ManagedSession, transaction: SessionTransaction
         return
 
     if connection.engine is session.get_bind().engine:
+        if (watch := watch_of(session)) is not None:
+            watch.attach(connection)
         prepare_transaction(connection)
     else:
         allow_only_reads(connection)

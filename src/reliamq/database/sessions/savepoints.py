@@ -14,6 +14,7 @@ from sqlalchemy import Connection, NestedTransaction, event
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from reliamq.database.fence.watch import watch_of
 from reliamq.database.sessions.checked import TRANSACTION_ABORTED
 from reliamq.spi import TransactionRequired
 
@@ -38,6 +39,7 @@ class SavepointSession(Session):
             return
 
         _current_savepoint(self).commit()
+        self._note_end(is_committed=True)
         if self.expire_on_commit:
             self.expire_all()
         begin_savepoints(self)
@@ -48,6 +50,7 @@ class SavepointSession(Session):
             return
 
         _current_savepoint(self).rollback()
+        self._note_end(is_committed=False)
         self.expire_all()
         begin_savepoints(self)
 
@@ -63,6 +66,10 @@ class SavepointSession(Session):
             if self._savepoint is not None:  # if its rollback fails, the connection must still return to the pool
                 stack.callback(super().close)
             super().close()
+
+    def _note_end(self, *, is_committed: bool) -> None:
+        if (watch := watch_of(self)) is not None:
+            watch.end_savepoint(is_committed=is_committed)
 
 
 class _Block:
@@ -125,6 +132,7 @@ def keep_changes(session: Session) -> None:
     if isinstance(session, SavepointSession) and session._savepoint is not None:
         session.flush()
         end_savepoints(session)
+        session._note_end(is_committed=True)
         begin_savepoints(session)
 
 

@@ -26,6 +26,7 @@ from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
 from reliamq.testing.staging.handler_warnings import showing_handler_warnings
+from reliamq.testing.staging.late_messages import failing_on_late_messages
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.published import Published
@@ -74,7 +75,7 @@ def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager
         ConfigurationError: The application is open, an argument is invalid, or Django's database is not a test
             database.
     """
-    return Plan(app, **options).staged()
+    return _checked(Plan(app, **options))
 
 
 def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
@@ -85,10 +86,17 @@ def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
     plan = Plan(app, **options)
 
     async def stage() -> AsyncIterator[Stage]:
-        async with plan.staged() as harness:
+        async with _checked(plan) as harness:
             yield harness
 
     return pytest.fixture(stage)
+
+
+@asynccontextmanager
+async def _checked(plan: Plan) -> AsyncIterator[Stage]:
+    with failing_on_late_messages():
+        async with plan.staged() as harness:
+            yield harness
 
 
 @dataclass(frozen=True)
