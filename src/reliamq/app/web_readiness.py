@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from math import inf
+from typing import TYPE_CHECKING
 
 from reliamq.app.application import Reliamq
 from reliamq.app.internals import Internals
@@ -15,6 +18,9 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
 
 __all__ = ["WebReadiness"]
 
@@ -26,7 +32,7 @@ REUSE_SECONDS = 1.0
 
 
 class WebReadiness:
-    """Checks the outbox of an application on request, through the connections of its transactions."""
+    """Checks the outbox of an application on request."""
 
     def __init__(self, app: Reliamq) -> None:
         self._app = app
@@ -60,12 +66,29 @@ class WebReadiness:
             with otel.quiet():
                 async with (
                     asyncio.timeout(TIMEOUT_SECONDS),
-                    Internals(self._app).context.borrow_databases() as databases,
+                    self._select_engine() as engine,
+                    engine.execution_options(**{READING: True}).connect() as connection,
                 ):
-                    engine = await (await databases.for_transaction(None)).session_engine()
-                    async with engine.execution_options(**{READING: True}).connect() as connection:
-                        await connection.exec_driver_sql("SELECT 1")
+                    await connection.exec_driver_sql("SELECT 1")
         except Exception as error:
             self._outage_log.warning("the database of the outbox does not answer: %s", summarize_error(error))
             return ("the outbox: its database does not answer",)
         return ()
+
+    @asynccontextmanager
+    async def _select_engine(self) -> AsyncIterator[AsyncEngine]:
+        """Yield the engine of transactions while it is idle, and otherwise that of background work.
+
+        The first also shows that transactions can connect. But even below its size, a pool that is in use can make a
+        probe wait behind requests, because the server may refuse further connections.
+        """
+        from sqlalchemy import QueuePool
+
+        context = Internals(self._app).context
+        async with context.borrow_databases() as databases:
+            engine = await (await databases.for_transaction(None)).session_engine()
+            if isinstance(engine.pool, QueuePool) and engine.pool.checkedout():
+                async with context.maintenance.databases() as background:
+                    yield await background.engine(None)
+            else:
+                yield engine

@@ -19,3 +19,12 @@ def test_it_is_ready_without_a_worker_or_a_relay(project: Project) -> None:
     project.manage("migrate")
 
     assert "status 200" in project.manage("shell", "-c", PROBE)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
+def test_it_is_ready_while_requests_hold_all_pooled_connections(project: Project) -> None:
+    project.configure("DATABASES['default']['OPTIONS'] = {'pool': {'min_size': 1}}")
+    request = "from django.db import connection; connection.ensure_connection()"
+
+    assert "status 200" in project.manage("shell", "-c", request + PROBE)
