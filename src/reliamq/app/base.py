@@ -140,6 +140,10 @@ class ApplicationBase(Declarations):
         self._register_connector(self._infrastructure.settings)
         return with_derived_values(self._infrastructure.settings, self._registry.retry_period)
 
+    def _framework_pool_size(self) -> int | None:
+        """See `TransactionSetup.framework_pool_size`."""
+        return None
+
     def _register_connector(self, settings: Settings) -> None:
         if self._session_factories and (url := settings.database) is not None:
             from reliamq.database.connecting.connectors import connect_like
@@ -312,7 +316,7 @@ def databases_of(app: ApplicationBase, cache: KeepAlive | None = None) -> Databa
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
     tenants = None if app.tenants is None else app._infrastructure.tenants or app.tenants
     database = app.settings.database if app._infrastructure.uses_application_engines else None
-    setup = TransactionSetup(app._connect_hooks, app._session_factories, database)
+    setup = TransactionSetup(app._connect_hooks, app._session_factories, database, app._framework_pool_size())
     databases = app._features.create_databases(app.settings, tenants, setup, cache)
     return app._infrastructure.adapt_databases(databases)
 

@@ -14,7 +14,7 @@ from django.db import connections
 from reliamq.app import Reliamq
 from reliamq.django.audit import audit_connection
 from reliamq.django.configuration import Configuration
-from reliamq.django.connections import with_fresh_connections
+from reliamq.django.connections import pool_size_of, with_fresh_connections
 from reliamq.django.database_url import database_url
 from reliamq.django.guard import open_guard
 from reliamq.django.reuse import reusing_connections
@@ -101,6 +101,9 @@ class DjangoReliamq(Reliamq):
         """Run `reliamq.Reliamq.audit`, and also check the durability of Django's own SQLite connections."""
         findings = [*await super().audit(), *await anyio.to_thread.run_sync(audit_connection, self.alias)]
         return apply_acceptance(findings, self.settings.accepted_findings)
+
+    def _framework_pool_size(self) -> int | None:
+        return pool_size_of(connections[self.alias])
 
     def _saga_transaction(self) -> CurrentTransaction:
         from reliamq.django.sagas import current_transaction

@@ -11,7 +11,7 @@ import inspect
 import logging
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import wraps
@@ -37,8 +37,12 @@ __all__ = [
     "follow_primary",
     "fresh_connections",
     "limit_orphaned_transactions",
+    "pool_size_of",
     "with_fresh_connections",
 ]
+
+DEFAULT_POOL_SIZE = 4
+"""The default `min_size` of psycopg's pool. Without a `max_size`, that pool does not grow."""
 
 logger = logging.getLogger("reliamq.django")
 _this_thread = threading.local()
@@ -113,6 +117,16 @@ def follow_primary(connection: Any) -> None:
     if missing:
         options.update(missing)
         connection.close_pool()  # a pool keeps the options that it was created with
+
+
+def pool_size_of(connection: Any) -> int | None:
+    """Return the maximum size of Django's pool for a database, or None without a pool."""
+    options = connection.settings_dict["OPTIONS"].get("pool")
+    if not options:
+        return None
+
+    sizes: Mapping[str, int] = options if isinstance(options, Mapping) else {}
+    return sizes.get("max_size") or sizes.get("min_size", DEFAULT_POOL_SIZE)
 
 
 def limit_orphaned_transactions(connection: Any) -> None:

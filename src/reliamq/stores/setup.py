@@ -24,11 +24,13 @@ class TransactionSetup:
         hooks: The functions of `@app.on_connect`, by the name of a native connection class, or `SESSION_CONNECTION`.
         factories: The sessionmakers of `app.use_sessions`, by whether they are async.
         database: The URL of the database that their engines serve. None in the test harness, which has its own.
+        framework_pool_size: The size of the pool from which a framework gives handlers their connections, if any.
     """
 
     hooks: Mapping[str, Sequence[Callable[[Any], Any]]] = field(default_factory=dict)
     factories: Mapping[bool, SessionFactory] = field(default_factory=dict)
     database: str | None = None
+    framework_pool_size: int | None = None
 
     def engine_for(self, url: str | None, *, is_async: bool) -> Engine | None:
         """Return the application's engine for a database, in its synchronous form, or None to use reliamq's own."""
@@ -45,4 +47,4 @@ class TransactionSetup:
             engine = self.engine_for(url, is_async=is_async)
             if engine is not None and isinstance(engine.pool, QueuePool):
                 limit = min(limit, engine.pool.size() or limit)
-        return limit
+        return min(limit, self.framework_pool_size or limit)
