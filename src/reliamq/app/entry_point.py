@@ -168,9 +168,12 @@ class EntryPoint:
         _, specs = brokers_of(self.app.backend).split(self.app.specs())[name or None]
         label = f"broker '{name}'" if name else None
         must_declare = self.role is Role.APPLICATION
+        is_quiet = not self.app._infrastructure.logs_audit
 
         async with self.declaring(name, backend):
-            await verify_durability(backend, specs, self.app.settings, label=label, must_declare=must_declare)
+            await verify_durability(
+                backend, specs, self.app.settings, label=label, is_quiet=is_quiet, must_declare=must_declare
+            )
 
     @asynccontextmanager
     async def declaring(self, name: str | None, backend: Backend) -> AsyncIterator[None]:

@@ -43,12 +43,14 @@ class Infrastructure:
 
     Attributes:
         polls_pauses: Whether workers poll the database for paused groups.
+        logs_audit: Whether startup logs the findings of each broker's audit, and warns of a development broker.
         uses_application_engines: Whether the sessions of `use_sessions` connect through their own engines.
         keeps_database: Whether `settings.database` applies even with Django, which otherwise selects the database.
         tenants: If set, it is called in place of the application's tenant function.
     """
 
     polls_pauses = True
+    logs_audit = True
     uses_application_engines = True
     keeps_database = False
     tenants: Tenants | None = None

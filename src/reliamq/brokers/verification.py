@@ -68,7 +68,7 @@ async def verify_durability(
         specs: Its topics.
         settings: The application's settings, with the required durability and the accepted findings.
         label: What findings call it, such as `broker 'events'`, if the application has several brokers.
-        is_quiet: Whether an earlier audit has already logged the findings.
+        is_quiet: Whether to log no findings, as in a test, or if an earlier audit has already logged them.
         must_declare: If False, a user without the permission to declare relies on another process to do so.
 
     Raises:

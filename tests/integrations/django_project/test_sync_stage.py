@@ -44,6 +44,28 @@ class Simple(SimpleTestCase):
     def test_without_a_database(self):
         pass
 """
+QUIET_SUITE = """
+from django.test import TestCase
+
+from reliamq.django import app
+from reliamq.testing import run_sync
+
+class OrderTests(TestCase):
+    def setUp(self):
+        self.stage = self.enterContext(run_sync(app))
+
+    def test_nothing_is_pending(self):
+        self.stage.drain()
+"""
+
+
+def test_a_passing_run_prints_no_warning(project: Project) -> None:
+    project.configure(IN_MEMORY)
+    (project.folder / "quiet_suite.py").write_text(QUIET_SUITE)
+
+    output = project.manage("test", "--noinput", "--verbosity=0", "quiet_suite")
+
+    assert [line for line in output.splitlines() if not line.startswith(("--", "Ran ", "System check"))] == ["", "OK"]
 
 
 @matrix(full=["installed-postgresql", "oldest-sqlite", "installed-mysql"])
@@ -60,7 +82,7 @@ def test_with_pytest_django(project: Project) -> None:
     (project.folder / "test_suite.py").write_text(PYTEST_SUITE)
 
     done = subprocess.run(
-        [project.python, "-m", "pytest", "--tb=short", "test_suite.py"],
+        [project.python, "-m", "pytest", "--tb=short", "--log-cli-level=WARNING", "test_suite.py"],
         cwd=project.folder,
         env=project.environment,
         capture_output=True,
@@ -70,6 +92,7 @@ def test_with_pytest_django(project: Project) -> None:
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert "17 passed" in done.stdout
+    assert "can be lost" not in done.stdout
 
 
 @pytest.mark.full

@@ -30,6 +30,7 @@ class StagedSurroundings(Infrastructure):
     """
 
     polls_pauses = False  # polling the database for paused groups would slow down the start of each test
+    logs_audit = False  # a test's broker is not the one that is deployed, and need not be durable
     uses_application_engines = False  # they lead to the application's real database
 
     def __init__(self, settings: Settings, backend: Backend, clock: StageClock) -> None:
