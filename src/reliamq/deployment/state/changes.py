@@ -41,8 +41,9 @@ class FormerBroker:
         identity: Its identity.
         url: Its last URL, without secrets.
         topics: Those topics.
-        is_drained: Whether a migration has left nothing of them on it.
+        is_drained: Whether nothing of them is left on it, as a migration has recorded or its own file shows.
         is_active: Whether a migration has put some of them there, so that it is the settings that are outdated.
+        is_empty_but_used: Whether it would be drained, but still has the registration of a process.
     """
 
     identity: str
@@ -50,6 +51,7 @@ class FormerBroker:
     topics: Sequence[str]
     is_drained: bool
     is_active: bool
+    is_empty_but_used: bool = False
 
     @property
     def is_abandoned(self) -> bool:

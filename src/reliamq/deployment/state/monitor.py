@@ -10,7 +10,9 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
 
+from reliamq.deployment.registry.snapshot import LIVE_SECONDS
 from reliamq.deployment.state import changes
+from reliamq.deployment.state.checks.embedded_brokers import inspect_embedded_brokers
 from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers_of
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
@@ -186,10 +188,15 @@ class StateMonitor:
     async def _report_former_brokers(self) -> None:
         """Report once, because the broker of a newer version would look like a former one later."""
         for broker in list(self._unchecked.values()):
-            former = await find_former_brokers_of(broker, self.recorder.state)
+            former = await inspect_embedded_brokers(await find_former_brokers_of(broker, self.recorder.state))
+            # The registration of a process that has just stopped expires before the first round
+            may_expire = time.monotonic() < self._started_at + LIVE_SECONDS
+            decided = [old for old in former if not (old.is_empty_but_used and may_expire)]
+
             async with self._layout.app.maintenance.databases() as databases:
-                self._log(logging.ERROR, await describe_former_brokers(self._layout, databases, former))
-            self._unchecked.pop(broker.name, None)
+                self._log(logging.ERROR, await describe_former_brokers(self._layout, databases, decided))
+            if decided == former:
+                self._unchecked.pop(broker.name, None)
 
             if drained := [old for old in former if old.is_drained]:
                 await self.recorder.store(partial(changes.drop_brokers, brokers=drained))

@@ -30,9 +30,9 @@ pytestmark = pytest.mark.anyio
 
 
 async def deploy_both(folder: Path, **shop_settings: object) -> None:
-    """Start the publisher, and while it runs, a consumer that it does not know."""
+    """Start the publisher, and while it runs, a consumer that it does not know. One message stays pending."""
     async with Service(folder, handles=["mail"], **shop_settings).app:
-        await Service(folder, "billing", handles=["billing"], **_broker_of(shop_settings)).start()
+        await Service(folder, "billing", handles=["billing"], **_broker_of(shop_settings)).publish([0])
 
 
 def _broker_of(settings: dict[str, object]) -> dict[str, object]:
@@ -185,7 +185,7 @@ async def test_each_named_broker_is_remembered(tmp_path, caplog):
         service.app.topic("returns", Order, groups=["refunds"])
         return service
 
-    await Service(tmp_path, "billing", handles=["billing"], broker=broker_in(tmp_path, "first")).start()
+    await Service(tmp_path, "billing", handles=["billing"], broker=broker_in(tmp_path, "first")).publish([0])
     await shop("first").start()
     await shop("second").start()
 

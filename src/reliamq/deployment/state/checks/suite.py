@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from reliamq.deployment.state.checks.embedded_brokers import inspect_embedded_brokers
 from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.checks.moved_topics import find_moved_topics
@@ -41,7 +42,7 @@ def list_checks(layout: Layout, context: CheckContext, partitions: PartitionChec
         return []
 
     async def check_brokers() -> Sequence[Finding]:
-        former = await find_former_brokers(layout, state)
+        former = await inspect_embedded_brokers(await find_former_brokers(layout, state))
         return await describe_former_brokers(layout, databases, former)
 
     async def check_names() -> Sequence[Finding]:
