@@ -107,6 +107,8 @@ class VariableSource(PydanticBaseSettingsSource):
             self._check(self._source.env_vars)
 
         values = {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
+        if isinstance(self._source, EnvSettingsSource):
+            _restore_backend_texts(values, self._source.env_vars)
         values = with_defined_names(values, self._defined)
         record_variables(self._label, values)
         return _without_overridden(values, self.current_state)
@@ -182,6 +184,15 @@ class PyprojectFile(_TomlFile, PyprojectTomlConfigSettingsSource):
                 f"{file_path.name}: 'tool.reliamq' must be a table; write the settings below a line [tool.reliamq]"
             )
         return document
+
+
+def _restore_backend_texts(values: dict[str, Any], variables: Mapping[str, str | None]) -> None:
+    """Undo the JSON decoding that older versions of pydantic-settings apply, which would change a password like 1e3."""
+    sections = values.get("backends")
+    for backend, section in sections.items() if isinstance(sections, dict) else ():
+        for name in section if isinstance(section, dict) else ():
+            if isinstance(text := variables.get(variable_name("backends", backend, name).lower()), str):
+                section[name] = text
 
 
 def _without_overridden(values: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
