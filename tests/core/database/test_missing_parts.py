@@ -73,7 +73,9 @@ async def test_a_connection_to_a_read_only_server_is_discarded(
 
 
 @pytest.mark.anyio
-async def test_a_cancelled_sqlite_transaction_leaves_no_task_or_thread(tmp_path: Path) -> None:
+async def test_a_cancelled_sqlite_transaction_leaves_no_task_or_thread(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Otherwise the process would not exit."""
     tasks = asyncio.all_tasks()
     threads = set(threading.enumerate())
@@ -93,6 +95,7 @@ async def test_a_cancelled_sqlite_transaction_leaves_no_task_or_thread(tmp_path:
                 await anyio.sleep_forever()
 
     await eventually(lambda: asyncio.all_tasks() <= tasks and set(threading.enumerate()) <= threads)
+    assert "Exception terminating connection" not in caplog.text
 
 
 @pytest.mark.anyio

@@ -12,6 +12,7 @@ private method is overridden, `_execute`, on which only tracing depends.
 from __future__ import annotations
 
 import asyncio
+import math
 import sqlite3
 import weakref
 from collections.abc import Callable, Generator, Iterable
@@ -119,6 +120,13 @@ class _Connection(aiosqlite.Connection):
         if self.is_dirty or self.in_transaction:  # SQLAlchemy rolls back after each transaction
             await super().rollback()
             self.is_dirty = False
+
+    async def close(self) -> None:
+        """Close the connection. In a cancelled scope, leave that to its thread, and let the next wait be cancelled."""
+        # If this raised, early releases of SQLAlchemy 2.0 would log an error, and roll back the closed connection
+        is_cancelled = anyio.current_effective_deadline() == -math.inf
+        with anyio.move_on_after(0 if is_cancelled else None, shield=is_cancelled):
+            await super().close()
 
 
 class _PrefetchingCursor(sqlite3.Cursor):
