@@ -33,6 +33,8 @@ async def reliamq(app: Reliamq | Service, line: str, *, input: str | None = None
             del sys.modules["shop"]
 
     result = await anyio.to_thread.run_sync(invoke)
+    if result.stderr_bytes is None:  # Click 8.1, as in `make oldest`, captures both streams together
+        result.stderr_bytes = result.stdout_bytes
     assert code in (None, result.exit_code), result.output
     return result
 
