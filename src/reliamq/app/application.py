@@ -171,7 +171,7 @@ class Reliamq(Lifecycle):
             sessions: A sessionmaker, or a scoped session such as Flask-SQLAlchemy's `db.session`, which then stands
                 for the session of the current handler.
             commit_as_savepoint: Make `session.commit()` release a savepoint, and `session.rollback()` return to the
-                latest such commit. reliamq still commits once, at the end.
+                latest such commit. reliamq still commits once, at the end. Sessions that you open are not affected.
             context: Returns a context manager that surrounds each call of a handler, such as `flask_app.app_context`.
 
         Raises:

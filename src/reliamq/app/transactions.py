@@ -57,12 +57,12 @@ class Sessions:
         from reliamq.database.sessions.owned import OwnedSession
 
         source = await self.databases.for_transaction(tenant)
-        factory = await self._factory(session_class, is_async=True)
+        factory = await self._factory(session_class, watch, is_async=True)
         engine = await source.session_engine()
         if factory is None:
             opening: Any = nullcontext(OwnedSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS))
         else:
-            opening = factory.for_block(engine, self._with_spare_pool(watch))
+            opening = factory.for_block(engine, watch)
 
         with opening as session:
             async with session:
@@ -75,9 +75,9 @@ class Sessions:
     ) -> AsyncIterator[Session]:
         """Like `transaction`, with a sync session that the block passes to a thread. Cancellation awaits a commit."""
         source = await self.databases.for_transaction(tenant)
-        factory = await self._factory(None, is_async=False)
+        factory = await self._factory(None, watch, is_async=False)
         async with source.reserve_sync_connection():
-            with _sync_session(source.sync_engine(), factory, self._with_spare_pool(watch)) as session:
+            with _sync_session(source.sync_engine(), factory, watch) as session:
                 # Bypass the default thread limiter, whose threads may all be waiting for this session's connection
                 limiter = anyio.CapacityLimiter(1)
                 try:
@@ -139,9 +139,11 @@ class Sessions:
     async def sync_source(self, tenant: str | None, session_class: type | None) -> tuple[Engine, SessionFactory | None]:
         """Return the arguments of `sync_transaction`. Raises the errors of `transaction`."""
         source = await self.databases.for_transaction(tenant)
-        return source.sync_engine(), await self._factory(session_class, is_async=False)
+        return source.sync_engine(), await self._factory(session_class, None, is_async=False)
 
-    async def _factory(self, session_class: type | None, *, is_async: bool) -> SessionFactory | None:
+    async def _factory(
+        self, session_class: type | None, watch: SessionWatch | None, *, is_async: bool
+    ) -> SessionFactory | None:
         factories = self.databases.setup.factories
         if not factories and session_class is None:
             return None
@@ -155,14 +157,15 @@ class Sessions:
         wanted = session_class or base
         need(issubclass(wanted, base), "transaction: the session class", f"a subclass of {base.__name__}", wanted)
         check_session_class(factories, wanted, "the transaction")
-        await self.databases.verify_application_engines(is_async=is_async)
-        return select_factory(factories, wanted, is_async=is_async)
 
-    def _with_spare_pool(self, watch: SessionWatch | None) -> SessionWatch | None:
+        through = None
         if watch is not None:
             self._spare_pools = self._spare_pools or SparePools()
             watch.on_second_session = self._spare_pools.move
-        return watch
+            through = self._spare_pools.engine_beside if watch.has_second_sessions else None
+
+        await self.databases.verify_application_engines(is_async=is_async, through=through)
+        return select_factory(factories, wanted, is_async=is_async)
 
     async def aclose(self) -> None:
         """Close the connections."""

@@ -51,6 +51,9 @@ def add[M](
     The message is committed or rolled back with the rest of the session (O1). This call executes no statement. It uses
     the outbox of the topic's application or, for a topic without an application, the outbox in the `tables` setting.
 
+    A message with a key is inserted at the commit, even after a flush, unless it has an `id` and no `ignore_duplicate`.
+    A mock session stores nothing.
+
     A delayed message does not block other messages with its key, and can be cancelled with `cancel` until it is due.
     Due times follow the database clock.
 

@@ -130,8 +130,14 @@ class Databases(ABC):
             self._engines[url] = await self._stack.enter_async_context(open_shrinking_engine(url))
         return self._engines[url]
 
-    async def verify_application_engines(self, *, is_async: bool | None = None) -> None:
+    async def verify_application_engines(
+        self, *, is_async: bool | None = None, through: Callable[[Engine], Engine] | None = None
+    ) -> None:
         """Check once that the engines of `use_sessions`, or that of one kind, lead to the main database.
+
+        Args:
+            is_async: The kind, or None for both.
+            through: Returns an equivalent engine, with which to connect.
 
         Raises:
             ConfigurationError: One does not.
@@ -147,7 +153,11 @@ class Databases(ABC):
             from reliamq.outbox.table import outbox_tables
 
             async with shared_engines.use(require_database(self.settings, "use_sessions")) as shared:
-                await verify_engine(engine, shared.engine, outbox_tables(self.settings.tables).message)
+                await verify_engine(
+                    engine if through is None else through(engine),
+                    shared.engine,
+                    outbox_tables(self.settings.tables).message,
+                )
             self._verified.add(engine)
 
     async def share_main_engine(self) -> None:

@@ -15,7 +15,7 @@ from reliamq import Reliamq, Settings, outbox
 from reliamq.backends import open_backend
 from reliamq.settings import WorkerSettings
 from tests.core.sessions.conftest import Item, Shop, save
-from tests.support.databases import database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.forked import exit_code_of
 from tests.support.local_app import Order, working
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
@@ -48,7 +48,7 @@ def work(url, folder, kind, has_helpers, number, is_restart):
     backend.status = open_backend(broker).status
     shop.app = Reliamq(settings, backend=backend)
     shop.app.use_sessions(shop.maker, commit_as_savepoint=has_helpers)
-    orders = shop.app.topic(f"orders-{number}", Order)
+    orders = shop.app.topic(f"orders-{number}", Order, key=lambda order: order.number)
 
     for name in ("before_cursor_execute", "after_cursor_execute", "commit"):
         event.listen(shop.sync_engine, name, lambda *_: countdown.at("statement"))
@@ -57,8 +57,8 @@ def work(url, folder, kind, has_helpers, number, is_restart):
     def handle(order, session):
         # The names differ in each run, so that no constraint hides a second effect
         first = f"{number} first {is_restart}"
+        outbox.add(session, orders, order, id=first, ignore_duplicate=True)  # after a flush, the commit inserts it
         save(session, first) if has_helpers else session.add(Item(name=first))
-        outbox.add(session, orders, order, id=first)
         session.add(Item(name=f"{number} second {is_restart}"))
 
     async def is_drained():
@@ -74,6 +74,39 @@ def work(url, folder, kind, has_helpers, number, is_restart):
 
     shop.add_handler(handle, orders)
     anyio.run(run)
+
+
+def publish(url, number):
+    """Commit a row and two messages in the application's own session, and die at the step with that number."""
+    countdown = Countdown(number + 1)
+    countdown.at("after receive")
+    shop = Shop(url, "sync")
+    orders = shop.app.topic("keyed", Order, key=lambda order: order.number)
+    for name in ("before_cursor_execute", "after_cursor_execute", "commit"):
+        event.listen(shop.sync_engine, name, lambda *_: countdown.at("statement"))
+    event.listen(shop.events, "after_commit", lambda _: countdown.at("after commit"))
+
+    with shop.maker() as session:
+        outbox.add(session, orders, Order(number=number))
+        session.flush()
+        outbox.add(session, orders, Order(number=-number))
+        save(session, str(number))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["psycopg", MYSQL])
+def test_a_publisher_that_crashes_at_any_step_commits_its_messages_only_with_its_row(driver, request, tmp_path):
+    shop = Shop(database_url(request, driver, tmp_path), "sync")
+    outbox.create_tables(shop.observer)
+
+    for number in itertools.count(1):
+        code = exit_code_of(publish, shop.url, number, timeout=PROGRAM_TIMEOUT_SECONDS)
+        assert shop.count("reliamq_outbox") == 2 * len(shop.names())
+        if code == 0:
+            break
+        assert code == -signal.SIGKILL
+
+    assert 1 < len(shop.names()) < number, "the crashes must fall on both sides of the commit"
 
 
 @pytest.mark.full

@@ -87,6 +87,10 @@ class SessionWatch:
         self._uncommitted = ChangedTables()
         self._deferred = ChangedTables()
 
+    @property
+    def has_second_sessions(self) -> bool:
+        return bool(self._second_sessions)
+
     def select(self, selects: Selector) -> None:
         """Watch the selected sessions that begin in this context, and in the tasks and threads that inherit it."""
         if not self._selectors:

@@ -22,20 +22,24 @@ class SparePools:
     def __init__(self) -> None:
         self._engines: dict[Pool, Engine] = {}
 
-    def move(self, session: Session) -> None:
-        """Make a session, which has not connected yet, take its connection from the spare pool."""
-        engine = session.bind
+    def engine_beside(self, engine: Engine) -> Engine:
+        """Return a copy of the application's engine that has the spare pool, or else the argument."""
         # An engine from `execution_options()` has no pool of its own to replace
-        if type(engine) is not Engine or engine in self._engines.values():
-            return
-        if not is_application_engine(engine) or not isinstance(engine.pool, QueuePool):
-            return
+        if type(engine) is not Engine or not is_application_engine(engine) or engine in self._engines.values():
+            return engine
+        if not isinstance(engine.pool, QueuePool):
+            return engine
 
         if engine.pool not in self._engines:
             spare = copy.copy(engine)
             spare.pool = engine.pool.recreate()
             self._engines.setdefault(engine.pool, spare)
-        session.bind = self._engines[engine.pool]
+        return self._engines[engine.pool]
+
+    def move(self, session: Session) -> None:
+        """Make a session, which has not connected yet, take its connection from the spare pool."""
+        if isinstance(session.bind, Engine):
+            session.bind = self.engine_beside(session.bind)
 
     async def aclose(self) -> None:
         """Close the idle connections."""
