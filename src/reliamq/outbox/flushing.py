@@ -71,10 +71,10 @@ def defer_keyed_messages(session: Session) -> None:
         return
 
     _prepare(connection, keyed)
-    defer(connection, keyed)
     session.info[HAS_DEFERRED] = True
     for row in keyed:
         session.expunge(row)
+    defer(connection, keyed)
 
 
 @event.listens_for(NewDelayedMessage, "before_insert", propagate=True)

@@ -65,6 +65,7 @@ class NewMessage(NewRow):
     column_names: ClassVar[frozenset[str]]
     topic: str
     key: bytes | None
+    body: bytes
     locked = False  # True once the keys of all messages in the flush are locked, or the INSERT will lock the key
 
 

@@ -153,11 +153,8 @@ class Databases(ABC):
             from reliamq.outbox.table import outbox_tables
 
             async with shared_engines.use(require_database(self.settings, "use_sessions")) as shared:
-                await verify_engine(
-                    engine if through is None else through(engine),
-                    shared.engine,
-                    outbox_tables(self.settings.tables).message,
-                )
+                equivalent = engine if through is None else through(engine)
+                await verify_engine(equivalent, shared.engine, outbox_tables(self.settings.tables).message)
             self._verified.add(engine)
 
     async def share_main_engine(self) -> None:

@@ -194,7 +194,11 @@ def test_a_commit_waits_for_a_producer_that_locked_the_key_at_its_insert(sync_en
 
 
 @pytest.mark.parametrize("database", ["psycopg", *full("asyncpg"), MYSQL], indirect=True)
-async def test_any_sequence_of_operations_stores_the_messages_whose_bookings_survive(engine):
+@pytest.mark.parametrize("memory", ["ample", "scarce"])
+async def test_any_sequence_of_operations_stores_the_messages_whose_bookings_survive(engine, memory, monkeypatch):
+    if memory == "scarce":
+        monkeypatch.setattr("reliamq.outbox.deferral.rows.MAX_BYTES", 5000)
+
     def run(session, generator):
         savepoints = []
         for number in range(1, 30):

@@ -72,9 +72,11 @@ class SecondSession:
             self._wrap(outer, "close", self._close_async)
 
     def _wrap(self, target: object, name: str, wrapper: Callable[..., object]) -> None:
-        if hasattr(target, name):
+        if name in vars(target):  # by the watch of a surrounding transaction
+            self._undo.callback(setattr, target, name, vars(target)[name])
+        else:
             self._undo.callback(vars(target).pop, name, None)
-            setattr(target, name, partial(wrapper, getattr(target, name)))
+        setattr(target, name, partial(wrapper, getattr(target, name)))
 
     def share_savepoint(self) -> None:
         """Join reliamq's savepoint. By default, SQLAlchemy would nest another, and roll that back in the end."""

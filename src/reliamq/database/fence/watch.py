@@ -65,7 +65,8 @@ _active: ContextVar[tuple[SessionWatch, ...]] = ContextVar("reliamq.session_watc
 class SessionWatch:
     """Applies the rule to one transaction, from `begin` to `release`. The caller must keep a reference to it.
 
-    The watch of a request exists before its transaction, and until then only notes what sessions do.
+    The watch of a request exists before its transaction, and until then only notes what sessions do. Several threads
+    may use their sessions at the same time.
 
     Attributes:
         is_retried: Whether the transaction is a handler's.
@@ -107,7 +108,7 @@ class SessionWatch:
 
         self._own_tasks.append(current_task())
         self._second_sessions.pop(session, None)
-        for second in self._second_sessions.values():
+        for second in list(self._second_sessions.values()):
             self._guard(second)
 
     def attach(self, connection: Connection) -> None:
@@ -126,13 +127,16 @@ class SessionWatch:
             return
 
         if self._session is None:  # a WebSocket may open any number of sessions
-            for ended in [other for other in self._second_sessions if not other.in_transaction()]:
-                del self._second_sessions[ended]
-        if session not in self._second_sessions:
-            self._second_sessions[session] = SecondSession(session)
+            for other in list(self._second_sessions):
+                if not other.in_transaction():
+                    self._second_sessions.pop(other, None)
+
+        if (second := self._second_sessions.get(session)) is None:
+            second = SecondSession(session)
+            self._second_sessions[session] = second
             if self._session is not None:
-                self._guard(self._second_sessions[session])
-        self._second_sessions[session].has_written = False
+                self._guard(second)
+        second.has_written = False
 
     def selects(self, session: Session, bind: Engine | Connection | None) -> bool:
         return any(selects(session, bind) for selects in self._selectors)
@@ -140,7 +144,7 @@ class SessionWatch:
     def watches(self, connection: Connection) -> bool:
         """Return whether a connection belongs to a selected session, or to the engine of a watched one."""
         engine = connection.engine
-        if any(session.bind is engine for session in self._second_sessions):
+        if any(session.bind is engine for session in list(self._second_sessions)):
             return True
 
         session = _session_of(connection)
@@ -152,7 +156,7 @@ class SessionWatch:
             self._uncommitted.note_statement(text, dialect)
 
         if self._second_sessions and may_write(text, dialect):
-            for session, second in self._second_sessions.items():
+            for session, second in list(self._second_sessions.items()):
                 second.has_written |= self.connection in connections_of(session)
 
     def check_other_statement(self, text: str, connection: Connection) -> None:
@@ -160,8 +164,9 @@ class SessionWatch:
         if may_write(text, connection.dialect.name):
             if self.is_retried:
                 self.refuse(SECOND_CONNECTION)
-            if (session := _session_of(connection)) in self._second_sessions:
-                self._second_sessions[session].has_written = True
+            session = _session_of(connection)
+            if session is not None and (second := self._second_sessions.get(session)) is not None:
+                second.has_written = True
 
         if self._deferred.has_locks and self._deferred.affect(text, connection):
             self.refuse(AFTER_DEFERRED_COMMIT)

@@ -37,7 +37,9 @@ def can_defer(connection: Any) -> bool:
 def defer(connection: Any, row: DriverRow) -> None:
     """Add a row to the connection's open transaction."""
     transaction = _transaction_of(connection) or _Transaction(_unproxied(connection))
-    transaction.rows.add(row, row.target.tables.message.name)
+    transaction.rows.add(row, row.target.tables.message.name, row.message.body)
+    if transaction.rows.is_full:
+        transaction.rows.insert_pending(transaction.insert)
 
 
 def insert_deferred(connection: Any) -> None:

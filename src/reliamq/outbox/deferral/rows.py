@@ -16,6 +16,9 @@ __all__ = ["CHECK_CONSTRAINTS", "DeferredRows"]
 
 CHECK_CONSTRAINTS = "SET CONSTRAINTS ALL IMMEDIATE"
 """Precedes the key locks of a commit on PostgreSQL, because a deferred foreign key can wait for a business row."""
+MAX_BYTES = 64 * 2**20
+"""A transaction with more locks its keys early, instead of keeping all of its messages in memory."""
+ROW_BYTES = 2048  # beside the body
 DATA_WORDS = {"(", "DELETE", "INSERT", "MERGE", "REPLACE", "SELECT", "UPDATE", "WITH"}
 
 
@@ -35,7 +38,8 @@ class DeferredRows[R]:
     def __init__(self, dialect: str) -> None:
         self._dialect = dialect
         self._rows: list[R] = []
-        self._inserted = 0  # inserted rows stay in the list, because a rollback to a savepoint can undo their INSERT
+        self._inserted = 0  # an inserted row stays in the list if a rollback to a savepoint can undo only its INSERT
+        self._bytes = 0
         self._savepoints: list[_Savepoint] = []
         self._is_inserting = False
         self._names = {"set_config"}  # it can select another schema or role
@@ -44,8 +48,13 @@ class DeferredRows[R]:
     def has_pending(self) -> bool:
         return self._inserted < len(self._rows) and not self._is_inserting
 
-    def add(self, row: R, table_name: str) -> None:
+    @property
+    def is_full(self) -> bool:
+        return self._bytes > MAX_BYTES
+
+    def add(self, row: R, table_name: str, body: bytes) -> None:
         self._rows.append(row)
+        self._bytes += len(body) + ROW_BYTES
         self._names.add(table_name.lower())
 
     def insert_pending(self, insert: Callable[[Sequence[R]], None]) -> None:
@@ -58,7 +67,10 @@ class DeferredRows[R]:
             insert(self._rows[self._inserted :])
         finally:
             self._is_inserting = False
+
+        del self._rows[self._savepoints[-1].added if self._savepoints else 0 :]
         self._inserted = len(self._rows)
+        self._bytes = 0
 
     def must_insert_before(self, text: str) -> bool:
         """Return whether SQL text could read the pending rows, end the transaction, or change the session."""
@@ -91,6 +103,9 @@ class DeferredRows[R]:
                 del self._rows[savepoint.added :]
                 self._inserted = savepoint.inserted
                 self._savepoints.append(savepoint)
+            elif not self._savepoints:
+                del self._rows[: self._inserted]
+                self._inserted = 0
 
     def note_failure(self, error: BaseException, fetch_value: Callable[[str], object]) -> None:
         """Discard the rows if MySQL has rolled back the transaction. PostgreSQL would refuse further statements."""

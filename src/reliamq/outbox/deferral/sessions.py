@@ -46,7 +46,9 @@ def defer(connection: Connection, added: Sequence[NewMessage]) -> None:
         _listen(connection)
 
     for row in added:
-        _rows[transaction].add(row, row.target.tables.message.name)
+        _rows[transaction].add(row, row.target.tables.message.name, row.body)
+    if _rows[transaction].is_full:
+        insert_deferred(connection)
 
 
 def insert_deferred(connection: Connection) -> None:
