@@ -108,8 +108,8 @@ CORE_TESTS := $(addprefix tests/,core/app core/consuming core/parts core/publish
 # Runs the core tests and those of Kafka, Redis and the web frameworks with the oldest dependencies that pyproject.toml
 # allows, and that have a wheel for this Python. nkeys has none at all. The development tools upgrade some of them, so
 # all but pytest are installed again. The last run has the oldest FastAPI that supports reliamq's request sessions.
-OLDEST_TESTS := $(addprefix tests/,core/sessions core/settings core/database/test_missing_parts.py \
-	backends/kafka backends/redis integrations/web)
+OLDEST_TESTS := $(addprefix tests/,core/settings core/database/test_missing_parts.py backends/kafka backends/redis \
+	integrations/web)
 OLDEST := build/oldest
 oldest: install-servers
 	$(PYTHON) -m venv --clear $(OLDEST)
@@ -120,7 +120,7 @@ oldest: install-servers
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --compile-bytecode --no-deps --requirement $(OLDEST)/floors.txt
 	$(OLDEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) $(OLDEST_TESTS)
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) fastapi==0.123.0
-	$(OLDEST)/bin/$(PYTEST) --tier test tests/integrations/web
+	$(OLDEST)/bin/$(PYTEST) --tier test tests/integrations/web tests/core/sessions
 
 # The tests of the code that patches a dependency, or uses its private names.
 PATCH_TESTS := $(addprefix tests/,core/database core/native core/pools core/idempotency/test_fence.py \
