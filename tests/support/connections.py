@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.database import open_sync_engine
-from reliamq.outbox.deferral.sessions import insert_deferred
+from tests.support.outbox import insert_now
 from tests.support.waiting import eventually
 
 ON_POSTGRESQL = [
@@ -48,10 +48,9 @@ def _in_thread(function: Callable[..., Any], connection: Any) -> Callable[..., A
     return lambda *arguments, **options: anyio.to_thread.run_sync(partial(function, connection, *arguments, **options))
 
 
-def _add_and_flush(session: Session, *arguments: Any, **options: Any) -> str:
+def _add_and_insert(session: Session, *arguments: Any, **options: Any) -> str:
     message_id = outbox.add(session, *arguments, **options)
-    session.flush()
-    insert_deferred(session.connection())
+    insert_now(session)
     return message_id
 
 
@@ -60,10 +59,10 @@ async def transaction(kind: str, engine: AsyncEngine, url: str) -> AsyncIterator
     """Open a transaction on a connection of this kind, and commit it when the block ends."""
     if kind == "AsyncSession":
         async with AsyncSession(engine) as session, session.begin():
-            yield Transaction(partial(session.run_sync, _add_and_flush), partial(outbox.cancel, session))
+            yield Transaction(partial(session.run_sync, _add_and_insert), partial(outbox.cancel, session))
     elif kind == "Session":
         with open_sync_engine(url) as sync_engine, Session(sync_engine) as sync_session, sync_session.begin():
-            yield Transaction(_in_thread(_add_and_flush, sync_session), _in_thread(outbox.cancel, sync_session))
+            yield Transaction(_in_thread(_add_and_insert, sync_session), _in_thread(outbox.cancel, sync_session))
     elif kind == "dbapi":
         with open_sync_engine(url) as sync_engine, sync_engine.begin() as connection:
             raw = connection.connection.driver_connection

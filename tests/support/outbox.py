@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel
 from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from reliamq import outbox
 from reliamq.database import open_engine, open_sync_engine
@@ -88,6 +88,12 @@ async def add(engine: AsyncEngine, *entries: tuple[str, int]) -> list[str]:
     """Add messages, each (account, number), in one transaction."""
     async with AsyncSession(engine) as session, session.begin():
         return [outbox.add(session, orders, Order(account=account, number=number)) for account, number in entries]
+
+
+def insert_now(session: Session) -> None:
+    """Insert the keyed messages of an open transaction, which a flush alone leaves to the commit."""
+    session.flush()
+    session.execute(text("SELECT 'reliamq_outbox'"))
 
 
 async def analyze(engine: AsyncEngine, table: str) -> None:

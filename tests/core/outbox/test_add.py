@@ -23,7 +23,19 @@ from reliamq.spi import ConfigurationError, InvalidMessage, TooLarge, Transactio
 from reliamq.topics import Topic
 from tests.support.connections import wait_for_blocked
 from tests.support.databases import asyncpg_in_full, servers_in_full
-from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, every_driver, orders, relaying, unordered
+from tests.support.outbox import (
+    Base,
+    Booking,
+    Order,
+    Recorder,
+    add,
+    drain,
+    every_driver,
+    insert_now,
+    orders,
+    relaying,
+    unordered,
+)
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -250,7 +262,7 @@ async def test_a_transaction_with_thousands_of_keys_does_not_fill_the_lock_table
                 await session.flush()
                 await session.commit()
                 outbox.add_all(session, orders, (Order(account=f"{prefix}-{n}", number=1) for n in range(8_000)))
-                await session.execute(select(func.count()).select_from(OutboxMessage))  # so that it locks the keys now
+                await session.run_sync(insert_now)
                 locks = await session.scalar(text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"))
                 assert locks == 256
                 await session.commit()
@@ -267,7 +279,7 @@ async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql
         first, second = (bulk, single) if bulk_first else (single, bulk)
         async with AsyncSession(engine) as holder, AsyncSession(engine) as waiter:
             outbox.add_all(holder, orders, first)
-            await holder.execute(select(func.count()).select_from(OutboxMessage))  # so that it locks the keys now
+            await holder.run_sync(insert_now)
             outbox.add_all(waiter, orders, second)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(waiter.commit)

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import outbox
 from tests.support.connections import transaction, wait_for_blocked
-from tests.support.outbox import Order, add, orders
+from tests.support.outbox import Order, add, insert_now, orders
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.parametrize("database", ["psycopg"], indirect=True)]
 MAX_LOCKS = 1_600
@@ -24,7 +24,7 @@ def order(key: int, number: int = 0) -> Order:
 async def add_in_flushes(session: AsyncSession, keys: range) -> None:
     for start in range(keys.start, keys.stop, 500):
         outbox.add_all(session, orders, map(order, range(start, min(start + 500, keys.stop))))
-        await session.execute(text("SELECT 1 FROM reliamq_outbox LIMIT 1"))  # so that it locks the keys now
+        await session.run_sync(insert_now)
 
 
 async def advisory_locks(engine: AsyncEngine) -> int:

@@ -10,7 +10,7 @@ from reliamq import Reliamq, outbox
 from reliamq.outbox import SqlOutboxStore
 from reliamq.settings import Settings
 from tests.support.databases import KINDS, MYSQL
-from tests.support.outbox import Order, add, analyze, orders, running
+from tests.support.outbox import Order, add, analyze, insert_now, orders, running
 from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
@@ -29,7 +29,7 @@ async def test_rows_are_settled_while_another_transaction_has_an_uncommitted_mes
     await add(engine, *((f"account {number}", number) for number in range(20)))
     async with AsyncSession(engine) as session, session.begin():
         outbox.add(session, orders, Order(account="open", number=0))
-        await session.flush()
+        await session.run_sync(insert_now)
         with anyio.fail_after(TIMEOUT_SECONDS):
             rows = await store.claim("relay", limit=100, lease=LEASE)
             assert rows
@@ -71,7 +71,7 @@ async def test_other_keys_are_relayed(database, engine, tmp_path, mode, is_analy
             async with app.transaction() as session:
                 await publish(session, count)
                 outbox.add(unfinished, orders, Order(account="open", number=-1), delay=delay)
-                await unfinished.flush()
+                await unfinished.run_sync(insert_now)
                 await publish(session, count // 2)
                 if is_analyzed and count == 3:
                     await analyze(engine, "reliamq_outbox_later" if delay else "reliamq_outbox")

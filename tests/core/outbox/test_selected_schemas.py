@@ -19,7 +19,7 @@ import reliamq
 from reliamq import Topic, outbox
 from reliamq.spi import Severity
 from tests.support.databases import MYSQL, database_url
-from tests.support.outbox import running
+from tests.support.outbox import insert_now, running
 from tests.support.services import Order, Service
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -191,7 +191,7 @@ async def test_a_redirected_message_locks_its_key(service, postgresql_url, engin
         psycopg.connect(postgresql_url, options="-c lock_timeout=50") as other,
     ):
         outbox.add(session, service.orders, Order(number=1))
-        session.flush()
+        insert_now(session)
         with pytest.raises(psycopg.errors.LockNotAvailable):
             outbox.insert(other, service.orders, Order(number=2))
 

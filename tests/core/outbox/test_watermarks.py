@@ -19,7 +19,7 @@ from reliamq.outbox.claims import watermarks
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
-from tests.support.outbox import Order, Recorder, add, analyze, orders, relaying, wait_for_backlog
+from tests.support.outbox import Order, Recorder, add, analyze, insert_now, orders, relaying, wait_for_backlog
 from tests.support.servers.postgresql import run_postgresql
 from tests.support.tiers import full, soak
 from tests.support.waiting import eventually
@@ -73,7 +73,7 @@ async def add_to_all_buckets(engine: AsyncEngine, number: int) -> None:
 async def test_a_message_that_commits_late_is_not_skipped(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     async with AsyncSession(engine) as late, late.begin():
         outbox.add(late, orders, Order(account="late", number=1))
-        await late.flush()
+        await late.run_sync(insert_now)
         for number in range(4):
             await add_to_all_buckets(engine, number)
             assert len(await send_all(store)) == ACCOUNTS
@@ -112,7 +112,7 @@ async def test_a_slow_refresh_ignores_the_progress_of_a_concurrent_claim(
         await eventually(answered.is_set)
         monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
         outbox.add(late, orders, Order(account="late", number=1))
-        await late.flush()
+        await late.run_sync(insert_now)
         await add_to_all_buckets(engine, 1)
         assert await store.claim("one", limit=1_000, lease=LEASE)
         monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 0.0)
@@ -146,7 +146,7 @@ async def test_watermarks_can_be_reset_during_a_refresh(
 async def test_a_rollback_does_not_hold_back_the_watermarks(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     async with AsyncSession(engine) as session:
         outbox.add(session, orders, Order(account="a", number=1))
-        await session.flush()
+        await session.run_sync(insert_now)
         await session.rollback()
     for number in range(3):
         await add_to_all_buckets(engine, number)
@@ -220,7 +220,7 @@ async def test_a_prepared_transaction_holds_back_the_watermarks_across_a_restart
             async with engine.connect() as connection:
                 session = AsyncSession(connection)
                 outbox.add(session, orders, Order(account="late", number=1))
-                await session.flush()
+                await session.run_sync(insert_now)
                 await add_to_all_buckets(engine, 1)
                 with monkeypatch.context() as patch:
                     patch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
@@ -251,7 +251,7 @@ async def test_a_full_scan_finds_requeued_rows_while_a_writer_is_open(
     await park_below_watermarks(engine, store)
     async with AsyncSession(engine) as late, late.begin():
         outbox.add(late, orders, Order(account="late", number=1))
-        await late.flush()
+        await late.run_sync(insert_now)
         assert await SqlOutboxStore(engine).requeue(None) == 1
         monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 0.0)
         assert numbers_of("a", await send_all(store)) == [1]
@@ -291,7 +291,7 @@ async def test_each_key_is_sent_in_commit_order_under_random_transactions(engine
             account = f"a-{rng.randrange(40)}"
             async with AsyncSession(engine) as session:
                 outbox.add(session, orders, Order(account=account, number=number))
-                await session.flush()
+                await session.run_sync(insert_now)
                 await anyio.sleep(rng.choice([0, 0, 0.005, 0.1]))
                 if rng.random() < 0.2:
                     await session.rollback()

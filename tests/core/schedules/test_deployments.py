@@ -20,7 +20,7 @@ from reliamq.settings import Settings, TableSettings
 from reliamq.topics import Topic
 from tests.support.databases import MYSQL
 from tests.support.docs import python, reliamq, titled
-from tests.support.outbox import running
+from tests.support.outbox import insert_now, running
 from tests.support.waiting import eventually
 
 from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, sent, sqlite_by_default
@@ -184,7 +184,7 @@ async def test_each_tenant_has_its_own_delayed_messages_and_runs(database: str, 
         async with app, AsyncSession(acme) as adding:
             await add_note(acme, notes, "due")
             outbox.add(adding, notes, Note(text="at once"))
-            await adding.flush()
+            await adding.run_sync(insert_now)
             async with app.outbox_store(tenant="acme") as store:
                 assert await store.claim("relay", limit=10, lease=DAY) == []  # the tenant's key is locked
             await adding.commit()

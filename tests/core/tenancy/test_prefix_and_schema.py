@@ -24,7 +24,7 @@ from reliamq.outbox.target import configured_settings
 from reliamq.outbox.wakeup import Wakeup, listening, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.support.databases import MYSQL, database_url
-from tests.support.outbox import running
+from tests.support.outbox import insert_now, running
 from tests.support.tenants import Order, sql
 from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -127,7 +127,7 @@ async def test_a_key_lock_blocks_only_its_own_outbox(postgresql_url: str, messag
     first, second = (Shop(postgresql_url, TableSettings(schema=name)) for name in ("first", "second"))
     async with first.app, second.app, open_engine(postgresql_url) as engine, AsyncSession(engine) as session:
         outbox.add_all(session, first.orders, [Order(number=number) for number in range(messages)])
-        await session.flush()
+        await session.run_sync(insert_now)
         with closing(psycopg.connect(postgresql_url, options="-c lock_timeout=50")) as other:
             outbox.insert(other, second.orders, Order(number=1))
             with pytest.raises(psycopg.errors.LockNotAvailable):

@@ -26,7 +26,7 @@ from reliamq.tenancy.listing import list_tenants
 from reliamq.topics.tenant import of_tenant
 from tests.core.topics.support import dead_letters_of
 from tests.support.databases import MYSQL, database_url
-from tests.support.outbox import running
+from tests.support.outbox import insert_now, running
 from tests.support.statements import observing
 from tests.support.tenants import Order, sql
 from tests.support.waiting import eventually
@@ -176,7 +176,7 @@ async def test_a_key_lock_is_per_tenant_with_a_schema_map_or_a_search_path(postg
         acme_engine = engine.execution_options(schema_translate_map={None: "Of-acme"})
         async with AsyncSession(acme_engine) as session:
             outbox.add(session, hotel.orders, Order(number=1))
-            await session.flush()
+            await session.run_sync(insert_now)
             for name, outcome in (("bolt", nullcontext()), ("acme", pytest.raises(psycopg.errors.LockNotAvailable))):
                 options = f'-c lock_timeout=50 -c search_path="Of-{name}"'
                 with closing(psycopg.connect(postgresql_url, options=options)) as other, outcome:

@@ -40,6 +40,7 @@ from reliamq.spi import (
     Subscription,
 )
 from reliamq.testing.faults import PassingDeadLetters, PassingPublisher, PassingSubscription
+from tests.support.outbox import insert_now
 from tests.support.waiting import eventually
 
 LEASE = timedelta(seconds=0.5)
@@ -192,7 +193,7 @@ def place(environment: Environment, step: str) -> None:
         crash.at("before insert")
         session.execute(text("INSERT INTO orders VALUES (1)"))
         outbox.add(session, orders, Order(number=1, account="ada"))
-        session.flush()
+        insert_now(session)
         crash.at("after insert")
         session.commit()
         crash.at("after commit")
