@@ -47,10 +47,8 @@ def shard_of(servers: RedisServers, key: str) -> tuple[ServerProcess, ServerProc
 def cluster_slots(servers: RedisServers) -> list[Any]:
     """Return the raw reply to CLUSTER SLOTS."""
     with servers.client(servers.cluster_nodes[0]) as client:
-        connection = client.connection_pool.get_connection()
-        connection.send_command("CLUSTER", "SLOTS")
-        reply: list[Any] = connection.read_response()
-        client.connection_pool.release(connection)
+        client.response_callbacks.clear()
+        reply: list[Any] = client.execute_command("CLUSTER", "SLOTS")
     return reply
 
 
