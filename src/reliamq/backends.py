@@ -172,10 +172,11 @@ def _plugin_for(scheme: str) -> tuple[EntryPoint, pluggy.PluginManager]:
         try:
             plugins = _load(point)
             schemes = _schemes(point.name, plugins)
-        except ConfigurationError:
+        except ConfigurationError as error:
             if scheme.partition("+")[0] in (point.name, f"{point.name}s"):  # such as rediss or redis+sentinel
                 raise
-            known.append(point.name)  # a broken plugin has no schemes, so the error lists its name
+            # A broken plugin has no schemes, so the error lists its name
+            known.append(f"{point.name} ({error})" if isinstance(error, OutdatedLibrary) else point.name)
             continue
         if scheme in schemes:
             return point, plugins

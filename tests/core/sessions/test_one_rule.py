@@ -33,20 +33,21 @@ async def running_in(place, shop):
     api = fastapi.FastAPI()
     attach(api, shop.app, relay="apart")
 
-    @api.post("/sync")
     def in_thread(session: SyncSession):
         return api.state.function(session)
 
-    @api.post("/async")
     async def in_task(session: RequestSession):
         return await session.run_sync(api.state.function)
+
+    if place == "request":
+        api.post("/")(in_task if shop.is_async else in_thread)
 
     async def run(function):
         api.state.function = function
         try:
             if place == "block":
                 return await shop.transact(function)
-            return (await client.post("http://test/async" if shop.is_async else "http://test/sync")).json()
+            return (await client.post("http://test/")).json()
         except TransactionRequired as error:
             return error
 
