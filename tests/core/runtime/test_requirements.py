@@ -72,6 +72,12 @@ def test_an_old_redis_client_is_refused_with_both_versions_and_the_fix(tmp_path:
     )
 
 
+def test_a_scheme_that_is_not_named_after_its_backend_reports_the_old_client_too(tmp_path: Path) -> None:
+    done = run_with(tmp_path, OPEN_BACKEND("valkey://127.0.0.1"), redis="4.6.0")
+
+    assert "needs redis 5.2 or newer, but 4.6.0 is installed" in done.stderr
+
+
 @pytest.mark.parametrize(
     ("library", "program", "expected"),
     [
