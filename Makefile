@@ -108,13 +108,15 @@ CORE_TESTS := $(addprefix tests/,core/app core/consuming core/parts core/publish
 # Runs the core tests and those of Kafka, Redis and the web frameworks with the oldest dependencies that pyproject.toml
 # allows, and that have a wheel for this Python. nkeys has none at all. The development tools upgrade some of them, so
 # all but pytest are installed again. The last run has the oldest FastAPI that supports reliamq's request sessions.
+# Click is pinned because the oldest Typer accepts later versions, and fails with them.
 OLDEST_TESTS := $(addprefix tests/,core/settings core/database/test_missing_parts.py backends/kafka backends/redis \
 	integrations/web)
 OLDEST := build/oldest
 oldest: install-servers
 	$(PYTHON) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/python -m pip install $(PIP_OPTIONS) uv
-	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct --only-binary :all: --no-binary nkeys -e '.[all]'
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct --only-binary :all: --no-binary nkeys -e '.[all]' \
+		click==8.1.8
 	$(OLDEST)/bin/uv pip freeze --quiet --python $(OLDEST) --exclude-editable --exclude pytest > $(OLDEST)/floors.txt
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) -e '.[dev]'
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --compile-bytecode --no-deps --requirement $(OLDEST)/floors.txt

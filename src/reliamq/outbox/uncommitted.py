@@ -17,7 +17,7 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransaction
 
-__all__ = ["discard_listeners", "note_message", "noting_commits", "report_late_messages"]
+__all__ = ["discard_listeners", "forget_messages", "note_message", "noting_commits", "report_late_messages"]
 
 logger = logging.getLogger("reliamq.outbox")
 
@@ -49,11 +49,12 @@ def note_message(session: Session, topic: str) -> None:
 def noting_commits() -> Iterator[set[Session]]:
     """Yield the sessions that commit in the block, and in the tasks and threads that inherit its context."""
     sessions: set[Session] = set()
-    token = _committed.set(sessions)
+    previous = _committed.get()
+    _committed.set(sessions)
     try:
         yield sessions
     finally:
-        _committed.reset(token)
+        _committed.set(previous)  # not `reset`, because a test's cleanup may run in another context
 
 
 def report_late_messages(session: Session) -> None:
@@ -68,7 +69,7 @@ def report_late_messages(session: Session) -> None:
 
 def _close_async(session: Session, close: Callable[[], object]) -> object:
     if sys.exception() is not None:
-        _forget_messages(session)
+        forget_messages(session)
     return close()
 
 
@@ -81,7 +82,8 @@ def _note_commit(session: Session) -> None:
 
 
 @event.listens_for(Session, "after_rollback")
-def _forget_messages(session: Session) -> None:
+def forget_messages(session: Session) -> None:
+    """Do not report the messages that a session has added so far, because they are discarded on purpose."""
     if topics := session.info.get(LATE_TOPICS):
         topics.clear()
 
@@ -94,4 +96,4 @@ def _report_if_discarded(session: Session, transaction: SessionTransaction) -> N
     if sys.exception() is None:
         report_late_messages(session)
     else:
-        _forget_messages(session)
+        forget_messages(session)

@@ -3,7 +3,9 @@
 from contextlib import contextmanager, nullcontext, suppress
 
 import fastapi
+import flask
 import pytest
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import NullPool
 from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
@@ -57,6 +59,23 @@ def test_in_an_endpoint(shop, path, is_shared):
 
     with shared, fails(path == "late"), run_sync(shop.app, shop.engine), TestClient(api) as client:
         client.post(f"/{path}")
+
+
+@pytest.mark.parametrize("holds_context", [False, True])
+@pytest.mark.parametrize("status", [200, 409])
+def test_in_a_flask_view(shop, status, holds_context):
+    web = flask.Flask(__name__)
+    web.config.update(SQLALCHEMY_DATABASE_URI=shop.url, SQLALCHEMY_ENGINE_OPTIONS={"poolclass": NullPool})
+    db = SQLAlchemy(web)
+
+    @web.post("/")
+    def place():
+        save(db.session, "first")
+        outbox.add(db.session, shop.orders, Order(number=1))
+        return "", status
+
+    with web.app_context() if holds_context else nullcontext(), fails(status == 200), run_sync(shop.app, web):
+        web.test_client().post("/")
 
 
 @pytest.mark.anyio

@@ -25,7 +25,7 @@ from reliamq.testing._sync.plan import OwnInfrastructure, OwnPlan, without_notif
 from reliamq.testing._sync.rows import NewRows, create_tables
 from reliamq.testing._sync.runner import Runner
 from reliamq.testing._sync.stage import SyncStage
-from reliamq.testing.staging.late_messages import failing_on_late_messages
+from reliamq.testing.staging.late_messages import checking_flask_requests, failing_on_late_messages
 
 __all__ = ["run_sync", "sync_fixture"]
 
@@ -121,7 +121,7 @@ def _staged(plan: OwnPlan, database: OwnDatabase | None) -> Iterator[SyncStage]:
     app = plan.app
     internals = Internals(app)
 
-    with failing_on_late_messages(), ExitStack() as stack:
+    with failing_on_late_messages(), checking_flask_requests(), ExitStack() as stack:
         stack.callback(internals.replace_on_demand, internals.replace_on_demand(None))
         if app.is_open:
             raise ConfigurationError(

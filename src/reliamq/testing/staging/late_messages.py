@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
-from reliamq.outbox.uncommitted import discard_listeners
+from reliamq.outbox.uncommitted import discard_listeners, forget_messages, noting_commits, report_late_messages
 
-__all__ = ["failing_on_late_messages"]
+__all__ = ["checking_flask_requests", "failing_on_late_messages"]
 
 
 @contextmanager
@@ -29,3 +31,25 @@ def failing_on_late_messages() -> Iterator[None]:
 
     if reports:
         raise AssertionError(reports[0])
+
+
+@contextmanager
+def checking_flask_requests() -> Iterator[None]:
+    """Report a late message when its request ends. A fixture that holds the context keeps the session open."""
+    if (flask := sys.modules.get("flask")) is None:
+        yield
+        return
+
+    def begin(_application: object, **_: object) -> None:
+        sessions.clear()
+
+    def finish(_application: object, response: Any, **_: object) -> None:
+        for session in list(sessions):
+            (report_late_messages if response.status_code < 400 else forget_messages)(session)
+
+    with (
+        noting_commits() as sessions,
+        flask.request_started.connected_to(begin),
+        flask.request_finished.connected_to(finish),
+    ):
+        yield
