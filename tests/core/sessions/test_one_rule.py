@@ -1,11 +1,12 @@
 """The rule for second sessions is the same in handlers, transaction blocks and requests."""
 
 from contextlib import asynccontextmanager, suppress
+from uuid import uuid4
 
 import fastapi
 import httpx
 import pytest
-from sqlalchemy import event, select, text
+from sqlalchemy import event, func, select, text
 from sqlalchemy.orm import Session
 
 from reliamq.fastapi import Session as RequestSession, SyncSession, attach
@@ -101,6 +102,38 @@ async def test_after_a_deferred_commit_a_second_session_may_only_read_other_tabl
         assert await run(after(commit_row, "SELECT count(*) FROM currency")) == 0
 
     assert shop.names() == ["new", "old"]
+
+
+@on_servers
+@both_kinds
+async def test_a_view_is_recognized_in_any_schema_and_after_a_migration(shop):
+    schema = f"reports_{uuid4().hex}"
+
+    def read_after_commit(name):
+        def function(session):
+            save(session, f"before reading {name}"[:30])
+            with Session(shop.sync_engine) as second:
+                return second.scalar(select(func.count()).select_from(text(name)))
+
+        return function
+
+    def migrate(*statements):
+        with shop.observer.begin() as connection:
+            for statement in statements:
+                connection.execute(text(statement))
+
+    shop.app.use_sessions(shop.maker, commit_as_savepoint=True)
+    migrate("CREATE TABLE currency (code VARCHAR(3))", f"CREATE SCHEMA {schema}")
+    try:
+        async with running_in("block", shop) as run:
+            assert await run(read_after_commit("currency")) == 0
+
+            migrate(*(f"CREATE VIEW {view} AS SELECT * FROM item" for view in ["catalog", f"{schema}.currency"]))
+            for view in ["catalog", f"{schema}.currency"]:
+                assert "what a helper has committed" in str(await run(read_after_commit(view)))
+            assert await run(read_after_commit("currency AS unrelated")) == 0
+    finally:
+        migrate(f"DROP VIEW IF EXISTS {schema}.currency", f"DROP SCHEMA {schema}")
 
 
 @on_servers

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import pairwise, takewhile
-from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect, inspect
+from sqlalchemy import Connection
 
 from reliamq.database.fence.statements import cached_if_short, may_write
 from reliamq.database.scanner import split_statements
@@ -19,7 +19,18 @@ AFTER_TABLES = {"(", "DEFAULT", "RETURNING", "SELECT", "SET", "USING", "VALUES",
 BESIDE_TABLES = {",", ".", "AS", "FROM", "IGNORE", "INTO", "JOIN", "ON", "ONLY"}
 LOCKING_CLAUSES = {("FOR", "KEY"), ("FOR", "NO"), ("FOR", "SHARE"), ("FOR", "UPDATE"), ("SHARE", "MODE")}
 
-_views: WeakKeyDictionary[Dialect, set[str]] = WeakKeyDictionary()
+MYSQL_VIEWS = "SELECT table_schema, table_name, table_schema = DATABASE() FROM information_schema.views"
+VIEWS = {
+    "postgresql": (
+        "SELECT nspname, relname, pg_table_is_visible(c.oid) "
+        "FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace "
+        "WHERE relkind = 'v' AND nspname NOT IN ('pg_catalog', 'information_schema')"
+    ),
+    "mysql": MYSQL_VIEWS,
+    "mariadb": MYSQL_VIEWS,
+    "sqlite": "SELECT 'main', name, 1 FROM sqlite_master WHERE type = 'view'",
+}
+"""Lists the schema and the name of each view, and whether a statement can omit that schema."""
 
 
 class ChangedTables:
@@ -33,6 +44,7 @@ class ChangedTables:
     def __init__(self) -> None:
         self.names: set[str] = set()
         self.has_locks = False
+        self._views: dict[Connection, list[set[str]]] = {}
 
     def note_statement(self, text: str, dialect: str) -> None:
         if _takes_locks(text, dialect):
@@ -54,7 +66,16 @@ class ChangedTables:
         words = {_unquoted(token) for tokens in split_statements(text, dialect) for token in tokens}
         if ANY_TABLE in self.names:
             return "FROM" in words
-        return not words.isdisjoint(self.names) or not words.isdisjoint(_view_names(connection))
+        return not words.isdisjoint(self.names) or self._may_read_view(words, connection)
+
+    def _may_read_view(self, words: set[str], connection: Connection) -> bool:
+        """A view can show any table under its own name."""
+        if words.isdisjoint(("FROM", "TABLE")):  # no query may precede SET TRANSACTION
+            return False
+
+        if connection not in self._views:
+            self._views[connection] = _fetch_views(connection)
+        return any(view <= words for view in self._views[connection])
 
 
 @cached_if_short
@@ -83,14 +104,9 @@ def _unquoted(token: str) -> str:
     return token.strip('"`[]').upper()
 
 
-def _view_names(connection: Connection) -> set[str]:
-    """A view can show any table under its own name."""
-    dialect = connection.dialect
-    if dialect not in _views:
-        _views[dialect] = set()  # the query for them is checked too
-        try:
-            _views[dialect] = {name.upper() for name in inspect(connection).get_view_names()}
-        except BaseException:
-            del _views[dialect]
-            raise
-    return _views[dialect]
+def _fetch_views(connection: Connection) -> list[set[str]]:
+    """Return the words that a statement needs to name each view."""
+    with closing(connection.connection.cursor()) as cursor:  # SQLAlchemy would have this query checked too
+        cursor.execute(VIEWS[connection.dialect.name])
+        rows = cursor.fetchall()
+    return [{name.upper()} if is_visible else {schema.upper(), name.upper()} for schema, name, is_visible in rows]
