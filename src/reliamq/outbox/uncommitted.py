@@ -7,15 +7,14 @@ an error, and the test harness fails the test.
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 
 from sqlalchemy import event
-from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransaction
+
+from reliamq.database.closing import exception_at_close, track_async_close
 
 __all__ = ["discard_listeners", "forget_messages", "note_message", "noting_commits", "report_late_messages"]
 
@@ -36,13 +35,9 @@ _committed: ContextVar[set[Session] | None] = ContextVar("reliamq.committed_sess
 
 def note_message(session: Session, topic: str) -> None:
     """Remember that a session has an uncommitted message."""
-    if (topics := session.info.get(LATE_TOPICS)) is None:
-        return
-
-    topics.add(topic)
-    # `async with` closes the session in another task, which cannot see an exception
-    if (outer := async_session(session)) is not None and "close" not in vars(outer):
-        vars(outer)["close"] = partial(_close_async, session, outer.close)
+    if (topics := session.info.get(LATE_TOPICS)) is not None:
+        topics.add(topic)
+        track_async_close(session)
 
 
 @contextmanager
@@ -67,12 +62,6 @@ def report_late_messages(session: Session) -> None:
             listener(DISCARDED % topic)
 
 
-def _close_async(session: Session, close: Callable[[], object]) -> object:
-    if sys.exception() is not None:
-        forget_messages(session)
-    return close()
-
-
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     if not session.in_nested_transaction():
@@ -93,7 +82,7 @@ def _report_if_discarded(session: Session, transaction: SessionTransaction) -> N
     if transaction.parent is not None:
         return
 
-    if sys.exception() is None:
+    if exception_at_close(session) is None:
         report_late_messages(session)
     else:
         forget_messages(session)

@@ -10,8 +10,9 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, event
-from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
+
+from reliamq.database.closing import exception_at_close, track_async_close
 
 __all__ = ["SecondSession", "connections_of", "current_task", "note_connection"]
 
@@ -58,7 +59,6 @@ class SecondSession:
         self.has_rolled_back = False
         self._connection: Connection | None = None
         self._earlier_error = sys.exception()
-        self._is_unwinding = False
         self._undo = ExitStack()
 
     def guard(self, connection: Connection | None) -> None:
@@ -66,17 +66,14 @@ class SecondSession:
         self._connection = connection
 
         # SQLAlchemy has no event before a session discards its changes
+        session = self.session
         for name in CLOSING_METHODS:
-            self._wrap(self.session, name, self._close)
-        if (outer := async_session(self.session)) is not None:  # it closes in another task, which sees no exception
-            self._wrap(outer, "close", self._close_async)
-
-    def _wrap(self, target: object, name: str, wrapper: Callable[..., object]) -> None:
-        if name in vars(target):  # by the watch of a surrounding transaction
-            self._undo.callback(setattr, target, name, vars(target)[name])
-        else:
-            self._undo.callback(vars(target).pop, name, None)
-        setattr(target, name, partial(wrapper, getattr(target, name)))
+            if name in vars(session):  # by the watch of a surrounding transaction
+                self._undo.callback(setattr, session, name, vars(session)[name])
+            else:
+                self._undo.callback(vars(session).pop, name, None)
+            setattr(session, name, partial(self._close, getattr(session, name)))
+        track_async_close(session)
 
     def share_savepoint(self) -> None:
         """Join reliamq's savepoint. By default, SQLAlchemy would nest another, and roll that back in the end."""
@@ -99,15 +96,9 @@ class SecondSession:
         _chosen.pop(self.session, None)
         self._undo.close()
 
-    def _close_async(self, close: Callable[[], object]) -> object:
-        self._is_unwinding = self._has_new_error()
-        return close()
-
-    def _has_new_error(self) -> bool:
-        return sys.exception() not in (None, self._earlier_error)
-
     def _close(self, close: Callable[[], None]) -> None:
-        is_unwinding = self._is_unwinding or self._has_new_error() or not self.session.is_active
+        has_new_error = exception_at_close(self.session) not in (None, self._earlier_error)
+        is_unwinding = has_new_error or not self.session.is_active
         connection = self._connection
         had_changes = self.has_uncommitted_changes() if connection is None else self.has_pending_changes()
         savepoint = connection and connection.get_nested_transaction()
