@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from reliamq.database import MYSQL
-from reliamq.database.faults import LOCK_TIMEOUT_CODES, codes_of
+from reliamq.database.faults import codes_of
 from reliamq.database.fence.statements import PLAIN_STATEMENT
-from reliamq.database.safeguards.rollbacks import MYSQL_ROLLBACK_CODES
+from reliamq.database.safeguards.rollbacks import has_mysql_rolled_back
 from reliamq.database.scanner import split_statements
 
 __all__ = ["CHECK_CONSTRAINTS", "DeferredRows"]
@@ -109,12 +109,7 @@ class DeferredRows[R]:
 
     def note_failure(self, error: BaseException, fetch_value: Callable[[str], object]) -> None:
         """Discard the rows if MySQL has rolled back the transaction. PostgreSQL would refuse further statements."""
-        if self._dialect not in MYSQL:
-            return
-
-        codes = codes_of(error)
-        has_timed_out = not codes.isdisjoint(LOCK_TIMEOUT_CODES)
-        if codes & MYSQL_ROLLBACK_CODES or (has_timed_out and fetch_value("SELECT @@innodb_rollback_on_timeout")):
+        if self._dialect in MYSQL and has_mysql_rolled_back(codes_of(error), fetch_value):
             self.discard()
 
     def discard(self) -> None:
