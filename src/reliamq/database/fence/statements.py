@@ -50,8 +50,7 @@ def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False)
         dialect: SQLAlchemy's name for the database.
         has_fence_cursor: Whether an open cursor protects the transaction, so that `CLOSE ALL` counts too.
     """
-    check = _ends_cached if len(text) <= MAX_CACHED_LENGTH else _ends
-    return check(text, dialect, has_fence_cursor)
+    return _has_control(text, dialect) or (has_fence_cursor and _closes_all_cursors(text, dialect))
 
 
 @cached_if_short
@@ -66,16 +65,16 @@ def may_write(text: str, dialect: str) -> bool:
     return False
 
 
-def _ends(text: str, dialect: str, has_fence_cursor: bool) -> bool:
+@cached_if_short
+def _has_control(text: str, dialect: str) -> bool:
     if PLAIN_STATEMENT.fullmatch(text):
         return False
-    return any(
-        _is_control(tokens, dialect) or (has_fence_cursor and tokens == ["CLOSE", "ALL"])
-        for tokens in split_statements(text, dialect)
-    )
+    return any(_is_control(tokens, dialect) for tokens in split_statements(text, dialect))
 
 
-_ends_cached = lru_cache(maxsize=512)(_ends)
+@cached_if_short
+def _closes_all_cursors(text: str, dialect: str) -> bool:
+    return not PLAIN_STATEMENT.fullmatch(text) and ["CLOSE", "ALL"] in split_statements(text, dialect)
 
 
 def _is_control(tokens: list[str], dialect: str) -> bool:
