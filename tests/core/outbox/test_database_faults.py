@@ -29,7 +29,18 @@ from reliamq.database import open_engine, open_sync_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import Backend, Durability, GroupSpec, TopicSpec
 from tests.core.database.conftest import query
-from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, first_occurrences, orders, wait_for_backlog
+from tests.support.outbox import (
+    Base,
+    Booking,
+    Order,
+    Recorder,
+    add,
+    drain,
+    first_occurrences,
+    insert_now,
+    orders,
+    wait_for_backlog,
+)
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.mysql import MysqlServer, is_mariadb, run_mysql
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
@@ -201,7 +212,7 @@ async def test_after_an_unanswered_commit_the_message_is_sent_only_if_it_committ
     cutting = threading.Timer(0.1, cut_when_decided)
     with pytest.raises(DBAPIError), Session(engine) as session:
         book(session, 1)
-        session.flush()
+        insert_now(session)  # otherwise the proxy would drop the INSERT that precedes the COMMIT
         proxy.drop(direction)
         cutting.start()
         session.commit()
