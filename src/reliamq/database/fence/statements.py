@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache, wraps
 from itertools import pairwise
+from typing import Concatenate
 
 from reliamq.database.scanner import split_statements
 from reliamq.database.schema.tables import MYSQL
@@ -31,17 +32,18 @@ HARMLESS_WORDS = {
 ENABLES_AUTOCOMMIT = re.compile(r" (?:@@)?AUTOCOMMIT (?:: )?= (?!(?:0|'?OFF|FALSE)\b)", re.IGNORECASE)
 
 
-def cached_if_short[R](function: Callable[[str, str], R]) -> Callable[[str, str], R]:
-    """Cache a function of SQL text and its dialect, except for long texts."""
-    cached = lru_cache(maxsize=512)(function)
+def cached_if_short[**P, R](function: Callable[Concatenate[str, P], R]) -> Callable[Concatenate[str, P], R]:
+    """Cache a function whose first argument is SQL text, except for long texts."""
+    cached: Callable[..., R] = lru_cache(maxsize=512)(function)
 
     @wraps(function)
-    def call(text: str, dialect: str) -> R:
-        return cached(text, dialect) if len(text) <= MAX_CACHED_LENGTH else function(text, dialect)
+    def call(text: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return (cached if len(text) <= MAX_CACHED_LENGTH else function)(text, *args, **kwargs)
 
     return call
 
 
+@cached_if_short
 def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False) -> bool:
     """Return whether any statement in the text begins or ends a transaction. Savepoints do neither.
 
@@ -50,7 +52,12 @@ def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False)
         dialect: SQLAlchemy's name for the database.
         has_fence_cursor: Whether an open cursor protects the transaction, so that `CLOSE ALL` counts too.
     """
-    return _has_control(text, dialect) or (has_fence_cursor and _closes_all_cursors(text, dialect))
+    if PLAIN_STATEMENT.fullmatch(text):
+        return False
+    return any(
+        _is_control(tokens, dialect) or (has_fence_cursor and tokens == ["CLOSE", "ALL"])
+        for tokens in split_statements(text, dialect)
+    )
 
 
 @cached_if_short
@@ -63,18 +70,6 @@ def may_write(text: str, dialect: str) -> bool:
         if any(word in WRITING_WORDS and previous in ("(", ")", "ANALYZE") for previous, word in pairwise(tokens)):
             return True
     return False
-
-
-@cached_if_short
-def _has_control(text: str, dialect: str) -> bool:
-    if PLAIN_STATEMENT.fullmatch(text):
-        return False
-    return any(_is_control(tokens, dialect) for tokens in split_statements(text, dialect))
-
-
-@cached_if_short
-def _closes_all_cursors(text: str, dialect: str) -> bool:
-    return not PLAIN_STATEMENT.fullmatch(text) and ["CLOSE", "ALL"] in split_statements(text, dialect)
 
 
 def _is_control(tokens: list[str], dialect: str) -> bool:
