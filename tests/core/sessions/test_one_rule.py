@@ -104,6 +104,26 @@ async def test_after_a_deferred_commit_a_second_session_may_only_read_other_tabl
     assert shop.names() == ["new", "old"]
 
 
+@pytest.mark.parametrize(("driver", "kind"), [("sqlite", "sync")])
+async def test_a_view_is_recognized_on_sqlite(shop):
+    with shop.observer.begin() as connection:
+        connection.execute(text("CREATE TABLE currency (code VARCHAR(3))"))
+        connection.execute(text("CREATE VIEW catalog AS SELECT * FROM item"))
+
+    def read_after_commit(name):
+        def function(session):
+            save(session, f"before reading {name}")
+            with shop.sync_engine.connect() as second:
+                return second.scalar(select(func.count()).select_from(text(name)))
+
+        return function
+
+    shop.app.use_sessions(shop.maker, commit_as_savepoint=True)
+    async with running_in("block", shop) as run:
+        assert await run(read_after_commit("currency")) == 0
+        assert "what a helper has committed" in str(await run(read_after_commit("catalog")))
+
+
 @on_servers
 @both_kinds
 async def test_a_view_is_recognized_in_any_schema_and_after_a_migration(shop):
